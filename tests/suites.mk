@@ -161,9 +161,14 @@ build/node-example/.installed: examples/node/package.json examples/node/package-
 	@cd $(@D) && npm ci --ignore-scripts --no-audit --no-fund --loglevel error
 	@touch $@
 
+build/postal-mime/.installed: $(addprefix tests/compat/examples/postal_mime/,package.json package-lock.json parse.mjs)
+	@mkdir -p $(@D) && cp $^ $(@D)
+	@cd $(@D) && npm ci --ignore-scripts --no-audit --no-fund --loglevel error
+	@touch $@
+
 .PHONY: examples
-examples: $(VENV) ## run the Node example, the webhook example and the code in docs/api.md (needs npm)
-	@if command -v npm >/dev/null; then $(MAKE) --silent build/node-example/.installed; fi
+examples: $(VENV) ## run the Node examples, the webhook example and the code in docs/api.md (needs npm, Postfix and root)
+	@if command -v npm >/dev/null; then $(MAKE) --silent build/node-example/.installed build/postal-mime/.installed; fi
 	@$(PYTEST) tests/compat/examples -k "not test_go"
 
 .PHONY: go-example

@@ -13,8 +13,8 @@ const services = grpc.loadPackageDefinition(definition).mailraft.v1;
 export const newRequestId = () => v7(undefined, Buffer.alloc(16));
 
 // Returns the methods of all services. Unary methods return a promise, and the others a stream.
-export function connect(target, certs) {
-  const pems = ["ca.pem", "client.key", "client.pem"].map((name) => readFileSync(`${certs}/${name}`));
+export function connect(target, certs, name = "client") {
+  const pems = ["ca.pem", `${name}.key`, `${name}.pem`].map((file) => readFileSync(`${certs}/${file}`));
   const credentials = grpc.credentials.createSsl(...pems);
   const channel = new grpc.Channel(target, credentials, {
     "grpc.service_config": readFileSync("api/service_config.json", "utf8"),

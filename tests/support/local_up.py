@@ -22,12 +22,14 @@ DEADLINE_S = 60
 
 @contextmanager
 def run_up(
-    directory: Path, nodes: int, *, shards: int = 1, web: bool = False
+    directory: Path, nodes: int, *, shards: int = 1, web: bool = False, smtp_relay: str = ""
 ) -> Iterator[dict[str, Any]]:
     """Run a cluster in DIRECTORY/.mailraft on free ports, and yield the addresses it prints."""
     ports = [f"--{each}port=0" for each in ("", "imap-", "lmtp-", "sieve-", "pop3-")]
     command = [*COMMAND, "up", f"--nodes={nodes}", f"--shards={shards}", "--json", *ports]
     command.append("--web-port=0" if web else "--no-web")
+    if smtp_relay:
+        command.append(f"--smtp-relay={smtp_relay}")
     with subprocess.Popen(command, cwd=directory, stdout=subprocess.PIPE, text=True) as up:
         try:
             yield json.loads("".join(takewhile("}\n".__ne__, up.stdout)) + "}")
