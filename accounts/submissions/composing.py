@@ -72,6 +72,14 @@ async def compose(
         return await _compose(mail, account_id, fields, authorship)
     except ComposeError as error:
         raise errors.BadFieldError(fields={f"fields.{error.field}": error.problem}) from None
+    except errors.MessageNotFoundError:
+        ids = [fields.reply.message_id, fields.forward.message_id]
+        ids += [each.part.message_id for each in fields.attachments]
+        listed = ", ".join(dict.fromkeys(filter(None, ids)))
+        problem = (
+            f"the reply, forward or attachments name a message that does not exist: {listed[:200]}"
+        )
+        raise errors.MessageNotFoundError(problem) from None
 
 
 async def _compose(

@@ -45,6 +45,8 @@ def postfix_settings(
         "mailbox_size_limit": "0",
         # Otherwise a dot after a bare line feed ends a message, which allows SMTP smuggling.
         "smtpd_forbid_bare_newline": "normalize",
+        # A bounce then appears in the thread of the message that has failed.
+        "enable_threaded_bounces": "yes",
         **{name: str(value) for name, value in POSTFIX_LIMITS.items()},
         # The installer removes the domains that are named here from mydestination.
         "virtual_mailbox_domains": ", ".join([*domains, f"socketmap:inet:{maps}:domains"]),

@@ -24,7 +24,7 @@ from mailraft.gateway.outgoing.redirect import compose_redirect
 from mailraft.sieve import Redirect
 
 
-class Forwarder:
+class AliasForwarder:
     """Queues each forward once for the request id of its message."""
 
     def __init__(

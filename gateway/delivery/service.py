@@ -22,7 +22,7 @@ from mailraft.gateway.common.trace_fields import format_trace_fields
 from mailraft.gateway.delivery.bounces import BounceMatcher
 from mailraft.gateway.delivery.call_groups import CallGroups
 from mailraft.gateway.delivery.envelope import EnvelopePath
-from mailraft.gateway.delivery.forwarding import Forwarder
+from mailraft.gateway.delivery.forwarding import AliasForwarder
 from mailraft.gateway.delivery.header import ReceivedHeader
 from mailraft.gateway.delivery.notifications import SuccessNotifier
 from mailraft.gateway.delivery.recipients import ResolvedRecipient, resolve_recipients
@@ -111,7 +111,7 @@ class LocalDelivery:
         self._deliverer = Deliverer(
             client, addresses, budget, mail_filter, default_mailboxes, quota_grace, commits
         )
-        self._forwarder = Forwarder(client, addresses, outbox)
+        self._forwarder = AliasForwarder(client, addresses, outbox)
         self._notifier = notifier
         self._metrics = metrics or GatewayMetrics()
         self._bounces = BounceMatcher(client, addresses, self._metrics)

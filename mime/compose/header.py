@@ -17,7 +17,7 @@ from urllib.parse import quote
 
 from mailraft.mime.encoded_words import encode_all_as_words, is_plain_ascii
 
-LINE_CHARS: Final = 78  # Fields are folded to this length where possible (RFC 5322 section 2.1.1).
+LINE_CHARS: Final = 76  # Fields are folded to this length where possible (RFC 2047 section 2).
 LINE_MAX_BYTES: Final = 998
 REFERENCES_MAX: Final = 20
 MESSAGE_ID: Final = re.compile(r"[!-;=?-~]+")

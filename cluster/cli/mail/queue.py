@@ -48,7 +48,7 @@ AccountOption = Annotated[
 @app.command("list")
 @client_command
 async def list_queue(session: CommandSession, account: AccountOption = "") -> None:
-    """List the queued submissions, redirects, automatic replies and spam learning tasks.
+    """List the queued outgoing mail and spam learning tasks.
 
     Example: mailraft queue list --account alice
     """

@@ -136,7 +136,7 @@ def issue(
 
     Example: mailraft certs issue team --accounts 'team-*' --dir certs
 
-    Example: mailraft certs issue indexer --permissions read --domains example.org
+    Example: mailraft certs issue indexer --permissions read
     """
     if not valid_days:
         raise typer.BadParameter("--valid-for must be greater than 0")

@@ -173,6 +173,8 @@ async def test_reply(mail: AsyncClient) -> None:
     assert (message["In-Reply-To"], message["References"]) == ("<2@x>", "<1@x> <2@x>")
     assert read_text(message) == "Fixed.\n\nJürgen <j@example.net> wrote:\n> It is <broken>.\n"
     assert "&lt;broken&gt;" in read_text(message, "html")
+    with pytest.raises(errors.MessageNotFoundError, match="does not exist: T1"):
+        await build(mail, reply={"message_id": "T1"})
 
 
 async def test_subject_prefixes_do_not_accumulate(mail: AsyncClient) -> None:

@@ -132,6 +132,7 @@ def test_each_command_that_reads_a_password_has_password_stdin() -> None:
         if "password" in " ".join([name, *_get_options(each)])
     }
     assert {"account create", "account password", "mail import"} <= readers.keys()
+    del readers["up"]  # It only passes the name of a password file to its gateway.
     assert all(readers.values()), readers
 
 
