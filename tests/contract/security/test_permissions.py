@@ -1,6 +1,7 @@
 """Calls every RPC of the .proto files with every kind of certificate, at every kind of server."""
 
 from contextlib import aclosing
+from functools import partial
 
 import pytest
 import pytest_asyncio
@@ -9,6 +10,7 @@ from google.protobuf import message_factory
 from api_site import run_api_site
 from mailraft.client import errors
 from mailraft.cluster.ops.certs import authority
+from mailraft.common.concurrency import run_concurrently
 from mailraft.passwords import hashes
 from mailraft.v1 import batch_pb2, batch_pb2_grpc, compose_pb2, tunnel_pb2, tunnel_pb2_grpc
 from mailraft.wire import method_policies, principals
@@ -75,6 +77,8 @@ def _build_request(path, account=OWN, principal=""):
     inner = request.header if path.endswith("/UploadBlob") else request
     if hasattr(inner, "account_id"):
         inner.account_id = account
+    if "shard" in inner.DESCRIPTOR.fields_by_name and Role.SERVICE in TABLE[path]:
+        inner.shard = 1  # For an unknown shard, a server would wait for a newer cluster map.
     if principal:
         options = getattr(inner, principals.find_options_field(inner.DESCRIPTOR))
         options.principal.account_id = principal
@@ -106,6 +110,11 @@ async def _list_denials(channel, path, request):
     return denials
 
 
+async def _check_every_rpc(check):
+    """Run a check for the path of each RPC, concurrently because most of its time is waiting."""
+    await run_concurrently((partial(check, path) for path in METHODS), 64)
+
+
 async def test_every_rpc_is_covered():
     """A new RPC for services needs an entry in RPCS_BY_PERMISSIONS."""
     names = {each.descriptor.name for path, each in METHODS.items() if Role.SERVICE in TABLE[path]}
@@ -120,23 +129,29 @@ async def test_every_rpc_is_covered():
 async def test_a_permission_allows_exactly_its_calls(site, name, via):
     """Separate calls, streams, tunneled calls and batch items get the same decision."""
     channel = site.open_channel(name, via)
-    for path, method in METHODS.items():
-        accepted = ACCEPTED.get(method.descriptor.name)
+
+    async def check(path):
+        accepted = ACCEPTED.get(METHODS[path].descriptor.name)
         is_denied = accepted is None or name not in (*accepted, "all")
         assert await _list_denials(channel, path, _build_request(path)) == {is_denied}, path
+
+    await _check_every_rpc(check)
 
 
 @pytest.mark.slow
 @EVERY_SERVER
 async def test_a_plain_certificate_has_its_role_but_cannot_send(site, via):
     """The request cannot be parsed, so that an operator's calls are authorized but not executed."""
-    for role in Role:
-        channel = site.open_channel(f"plain-{role}", via)
-        for path in METHODS:
+    channels = {role: site.open_channel(f"plain-{role}", via) for role in Role}
+
+    async def check(path):
+        for role, channel in channels.items():
             status = await probe_rpc(channel, path, within_s=60, request=b"\xff")
             is_denied = role not in TABLE[path] or path.endswith("/SendMessage")
             expected = "PERMISSION_DENIED" if is_denied else ("INVALID_ARGUMENT", "OK")
             assert status.startswith(expected), (role, path, status)
+
+    await _check_every_rpc(check)
 
 
 @pytest.mark.slow
@@ -144,10 +159,12 @@ async def test_a_plain_certificate_has_its_role_but_cannot_send(site, via):
 async def test_a_domain_limits_each_call_as_documented(site, via):
     """An account or a principal of another domain is denied wherever a request names one."""
     channel = site.open_channel("tenant", via)
-    for path, method in METHODS.items():
+
+    async def check(path):
+        method = METHODS[path]
         name = method.descriptor.name
         if name not in ACCEPTED or name == "Watch":  # Watch reports a denial in a response.
-            continue
+            return
         rule = describe_scope(method)
         assert await _list_denials(channel, path, _build_request(path)) == {rule == "denied"}, path
         if rule == "account" or name == "LookUpName":
@@ -155,6 +172,8 @@ async def test_a_domain_limits_each_call_as_documented(site, via):
             if principals.find_options_field(method.descriptor.input_type):
                 request = _build_request(path, OWN, OTHER)
                 assert await _list_denials(channel, path, request) == {True}, path
+
+    await _check_every_rpc(check)
 
 
 @pytest.mark.slow
@@ -197,7 +216,7 @@ async def test_the_limits_reach_the_gateway(site, via):
     assert (await clients["read"].query_messages(account)).total == 0
     await clients["deliver"].deliver_to_addresses(raw, [alias])
     [row] = (await clients["read"].query_messages(account)).rows
-    await clients["send"].send(account, raw + b"0123456789\r\n" * 500_000)
+    await clients["send"].send(account, raw + (b"x" * 998 + b"\r\n") * 4_500)
     for source in (
         {"draft_id": row.message.id},
         {"blob_id": row.message.blob_id},
