@@ -3,7 +3,7 @@
 A servicer is an object with a method `async def Name(self, request, call)` for each of its RPCs.
 The method returns the response or raises a MailraftError. The interceptor has checked the caller's
 role and permissions, and the `account_id` of the request. Only the servicer knows the account to
-which an address resolves, so it must check that account with `call.check_account()`.
+which an address resolves, so it must check that account against `call.scope`.
 """
 
 from __future__ import annotations
@@ -42,12 +42,7 @@ class GatewayCall:
 
     def allows_account(self, account_id: str) -> bool:
         """Return whether an account is within the scope of the caller's certificate."""
-        return self.caller is None or account_id in self.caller.accounts
-
-    def check_account(self, account_id: str) -> None:
-        """Raise AccountNotAllowedError unless an account is within the caller's scope."""
-        if self.caller is not None:
-            self.caller.accounts.check(account_id)
+        return account_id in self.scope
 
 
 class DelegatingClient(AsyncClient):

@@ -23,7 +23,7 @@ from mailraft.wire import errors, limits, method_policies
 from mailraft.wire.name_search import WEB_ACCOUNT
 from mailraft.wire.server import account_scope, permissions, privileges, role_limits
 from mailraft.wire.server.account_scope import BATCH_ITEM_PATHS, AccountScope
-from mailraft.wire.server.permissions import Permission, Permissions
+from mailraft.wire.server.permissions import Permissions
 from mailraft.wire.server.privileges import LIMITED_UNIT, Privileges
 
 PRINCIPAL_KEY = "x-mailraft-principal"  # The value has the form role/name.
@@ -164,27 +164,6 @@ def get_scope() -> AccountScope:
     """Return the accounts that the current caller may access."""
     caller = _caller.get()
     return account_scope.ALL if caller is None else caller.accounts
-
-
-def check_account(account_id: str) -> None:
-    """Raise AccountNotAllowedError unless the current caller may access an account."""
-    get_scope().check(account_id)
-
-
-def has_permission(needed: Permission) -> bool:
-    """Return whether the current caller has a permission."""
-    caller = _caller.get()
-    return caller is None or permissions.includes(caller.permissions, needed)
-
-
-def require_permission(needed: Permission, action: str) -> None:
-    """Raise MethodNotAllowedError unless the current caller has a permission.
-
-    `action` is an infinitive for the error message, such as "forward a stored message".
-    """
-    caller = _caller.get()
-    if caller is not None:
-        permissions.require(caller.permissions, needed, action)
 
 
 def check_stream_request(request: Any) -> None:
