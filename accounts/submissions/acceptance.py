@@ -279,8 +279,11 @@ def _check_request(request: pb.SendMessageRequest) -> None:
 
 def _compute_fingerprint(request: pb.SendMessageRequest) -> str:
     """Return a hash of what a request sends. A retry may have other options or a new account ID."""
-    content = pb.SendMessageRequest()
-    content.CopyFrom(request)
+    values = {field.name: value for field, value in request.ListFields()}
+    # Copying and serializing a large message would take several times its size.
+    if "raw" in values:
+        values["raw"] = hashlib.sha256(values["raw"]).digest()
+    content = pb.SendMessageRequest(**values)
     content.ClearField("account_id")
     content.ClearField("write_options")
     return hashlib.sha256(content.SerializeToString(deterministic=True)).hexdigest()

@@ -79,6 +79,7 @@ def _prepare(
     header = _add_missing(header, "Message-ID", new_id)
     sender, recipients = _derive_envelope(header, request)
     copy = header + b"\r\n" + (normalize_lines(body) if body else b"")
+    del body  # It would be a further copy of a large message.
     check_size(len(copy))
     if has_long_line(copy):
         problem = f"has a line of more than {LINE_MAX_BYTES} bytes; fold it or use quoted-printable"

@@ -28,7 +28,9 @@ class AttachedFile:
 def normalize_lines(content: bytes) -> bytes:
     """Return the content without NUL bytes, and with CRLF at the end of every line."""
     content = content.replace(b"\0", b"")
-    content = content.replace(b"\r\n", b"\n").replace(b"\r", b"\n").replace(b"\n", b"\r\n")
+    # Each replacement copies the content, which can have 50 MiB.
+    if not content.count(b"\r\n") == content.count(b"\r") == content.count(b"\n"):
+        content = content.replace(b"\r\n", b"\n").replace(b"\r", b"\n").replace(b"\n", b"\r\n")
     return content if content.endswith(b"\r\n") else content + b"\r\n"
 
 

@@ -87,7 +87,7 @@ def remove_bcc(raw: bytes) -> bytes:
     raw = raw.removeprefix(BYTE_ORDER_MARK)
     end = find_empty_line(raw, 0, len(raw)) or len(raw)
     header = remove_fields(raw[:end], ("bcc", "resent-bcc"))
-    return raw if len(header) == end else header + raw[end:]
+    return raw if len(header) == end else header + memoryview(raw)[end:]
 
 
 def parse_address_list(field: str, value: str) -> list[NamedAddress]:

@@ -24,9 +24,9 @@ from mailraft.router.core.failures import (
 )
 from mailraft.router.core.methods import ApiMethod, is_idempotent
 from mailraft.router.server.gateway_directory import GatewayDirectory
-from mailraft.wire import errors, limits, tracing
+from mailraft.wire import errors, tracing
 from mailraft.wire.credentials import AnyCredentials
-from mailraft.wire.server import access
+from mailraft.wire.server import access, large_requests
 
 PROBE_INTERVAL_S: Final = 1.0  # A gateway is probed at this interval while a call waits for it.
 PAUSE_FIRST_S: Final = 0.02
@@ -104,8 +104,9 @@ class GatewayForwarder:
     ) -> Message:
         """Make one attempt, and abandon it if the gateway hangs while another one responds."""
         metadata = (*access.build_forwarding_metadata(method.path), *tracing.build_metadata())
-        is_large = request.ByteSize() > limits.RPC_MAX_BYTES
-        connection = self._pool.get_connection(address, streams=is_large)
+        # Measuring the request would serialize all of it once more.
+        may_be_large = method.path in large_requests.GATEWAY_REQUESTS
+        connection = self._pool.get_connection(address, streams=may_be_large)
         try:
             async with asyncio.timeout(None) as attempt:
                 monitor = asyncio.create_task(self._monitor(address, attempt))

@@ -175,6 +175,9 @@ class _InterceptedMethod:
             finally:
                 call.duration_s = time.monotonic() - started_s
                 self._server.end(call)
+                # The exception of an aborted call keeps this frame until a garbage collection.
+                request = None
+                call.request = None
             return response if merge_denials is None else merge_denials(response)
         finally:
             open_call.close()

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Iterator
+from contextlib import AbstractAsyncContextManager
 from functools import partial
 from typing import Any, Final
 
@@ -54,17 +55,24 @@ async def receive_mail_request(context: Any, open_call: OpenCall, path: tuple[in
 
     Raises OverloadedError after WAIT_MAX_S, and the errors of `receive_request`.
     """
-    return await _receive(context, open_call, partial(check_mostly_content, path=path))
+    check = partial(check_mostly_content, path=path)
+    return await _receive(context, open_call, open_call.receiving_mail, check)
 
 
 async def receive_gateway_request(context: Any, open_call: OpenCall, kind: Descriptor) -> bytes:
     """Read the serialized request of a method in GATEWAY_REQUESTS, and reserve its memory."""
-    return await _receive(context, open_call, partial(check_field_count, kind=kind))
+    check = partial(check_field_count, kind=kind)
+    return await _receive(context, open_call, open_call.limit_gateway_receives(), check)
 
 
-async def _receive(context: Any, open_call: OpenCall, check: Callable[[bytes], None]) -> bytes:
+async def _receive(
+    context: Any,
+    open_call: OpenCall,
+    limit: AbstractAsyncContextManager[None],
+    check: Callable[[bytes], None],
+) -> bytes:
     try:
-        async with asyncio.timeout(WAIT_MAX_S), open_call.receiving_mail:
+        async with asyncio.timeout(WAIT_MAX_S), limit:
             raw = await receive_request(context, None, None)
             if len(raw) <= REQUEST_MAX_BYTES:
                 open_call.hold(len(raw))

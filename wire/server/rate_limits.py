@@ -12,7 +12,8 @@ import asyncio
 import math
 import random
 import time
-from collections.abc import Callable
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager, nullcontext
 from dataclasses import dataclass, field
 
 from mailraft.wire import errors
@@ -30,6 +31,9 @@ CONCURRENT_RECEIVES_MAX = 16  # gRPC buffers each request entirely before its si
 # sends at a time, and on how many large ones the server works.
 MAIL_RECEIVES_MAX = 8
 LARGE_REQUESTS_MAX = 3
+# Such requests for a gateway also have a limit for all callers together.
+GATEWAY_RECEIVES_MAX = 6
+GATEWAY_RECEIVES_PER_CALLER_MAX = 3
 TRACKED_CALLERS_MAX = 1_024
 # The retry delay grows with the rejection rate. If n callers respect it, there are about 10 *
 # sqrt(n) rejections per second, so rejections stay cheap for any number of callers.
@@ -126,6 +130,7 @@ class CallerUsage:
         self.calls = self.streams = self.held_bytes = 0
         self.receiving = asyncio.Semaphore(CONCURRENT_RECEIVES_MAX)
         self.receiving_mail = asyncio.Semaphore(MAIL_RECEIVES_MAX)
+        self.receiving_for_gateway = asyncio.Semaphore(GATEWAY_RECEIVES_PER_CALLER_MAX)
         self.rates = {
             "calls": TokenBucket(limits.calls_per_s),
             "recipients": TokenBucket(limits.recipients_per_s),
@@ -166,6 +171,13 @@ class OpenCall:
     def receiving_mail(self) -> asyncio.Semaphore:
         """The caller's limit on concurrent receives of requests that may be large."""
         return (self._usage or self._callers).receiving_mail
+
+    @asynccontextmanager
+    async def limit_gateway_receives(self) -> AsyncIterator[None]:
+        """Wait until the limits of the caller and the server allow another request to be read."""
+        own = nullcontext() if self._usage is None else self._usage.receiving_for_gateway
+        async with own, self._callers.receiving_for_gateway:
+            yield
 
     async def hold_large(self) -> None:
         """Wait for one of the places for a large request, and keep it until `close()`."""
@@ -208,6 +220,7 @@ class CallerLimiter:
         self._usage_by_caller: dict[str, CallerUsage] = {}
         self.held_bytes = 0
         self.receiving_mail = asyncio.Semaphore(MAIL_RECEIVES_MAX)  # All exempt callers share it.
+        self.receiving_for_gateway = asyncio.Semaphore(GATEWAY_RECEIVES_MAX)
         self.large_requests = asyncio.Semaphore(LARGE_REQUESTS_MAX)
 
     def get_usage(self, caller: Principal | None) -> CallerUsage | None:

@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import gc
+import sys
 from collections.abc import AsyncIterator, Sequence
 from contextlib import aclosing, suppress
 from pathlib import Path
 from typing import Any
+from unittest.mock import AsyncMock, Mock
 
 import grpc
 import pytest
@@ -36,7 +39,7 @@ from mailraft.v1 import submission_pb2 as pb
 from mailraft.v1.submission_pb2_grpc import SubmissionServiceStub
 from mailraft.wire import limits, method_policies
 from mailraft.wire.credentials import Insecure
-from mailraft.wire.server import access, large_requests
+from mailraft.wire.server import access, large_requests, rate_limits
 from mailraft.wire.server.access import Role
 from three_nodes import wait_until
 
@@ -306,6 +309,60 @@ async def test_both_clients_send_large_requests(site: ApiSite) -> None:
             assert int(response.state) == len(request.raw)
             with Client(site.addresses[via], certs=site.certs, direct=direct) as client:
                 assert await asyncio.to_thread(client._send, request, DEADLINE_S) == response
+
+
+async def test_a_failed_request_is_freed_at_once(
+    site: ApiSite, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Neither server keeps it until a garbage collection, which ignores the size of objects."""
+    requests: list[object] = []
+    authorize = access.authorize_request
+
+    def record(method: str, caller: Any, request: Any) -> Any:
+        if isinstance(request, pb.SendMessageRequest):
+            requests.append(request)
+        return authorize(method, caller, request)
+
+    async def refuse(*_: object) -> None:
+        raise errors.AccountNotFoundError
+
+    monkeypatch.setattr(access, "authorize_request", record)
+    monkeypatch.setattr(RecordingServicer, "SendMessage", refuse)
+    await site.start_gateway()
+    gc.disable()
+    try:
+        for via in ("node", "router"):
+            with pytest.raises(errors.AccountNotFoundError):
+                await site.connect("client", via)._send(REQUEST, DEADLINE_S)
+        assert len(requests) == 4
+        requests.append(object())  # Only the list refers to this object.
+        await wait_until(lambda: len(set(map(sys.getrefcount, requests))) == 1)
+    finally:
+        gc.enable()
+
+
+@pytest.mark.parametrize("caller_count", [1, 30])
+async def test_more_callers_take_no_more_memory(caller_count: int) -> None:
+    """Further large requests are left unread, and one caller cannot take every place."""
+    limiter = rate_limits.CallerLimiter(rate_limits.CallerLimits())
+    raw = pb.SendMessageRequest(raw=bytes(2 * limits.RPC_MAX_BYTES)).SerializeToString()
+    context = Mock(read=AsyncMock(return_value=raw))
+    may_finish = asyncio.Event()
+
+    async def serve(name: str) -> None:
+        usage = limiter.get_usage(access.Principal(Role.SERVICE, name))
+        call = limiter.open(usage, streaming=False)
+        await large_requests.receive_gateway_request(context, call, REQUEST.DESCRIPTOR)
+        await may_finish.wait()
+        call.close()
+
+    calls = asyncio.gather(*(serve(str(number % caller_count)) for number in range(30)))
+    await asyncio.sleep(0)
+    waiting_count = context.read.await_count - rate_limits.LARGE_REQUESTS_MAX
+    may_finish.set()
+    await calls
+    per_caller = rate_limits.GATEWAY_RECEIVES_PER_CALLER_MAX
+    assert waiting_count == min(caller_count * per_caller, rate_limits.GATEWAY_RECEIVES_MAX)
 
 
 def test_a_large_request_has_few_fields() -> None:
