@@ -173,6 +173,7 @@ class NodeOptions:
     connections_max: int = CONNECTIONS_MAX  # Further connections are closed.
     caller_limits: CallerLimits = CallerLimits()  # noqa: RUF009  # immutable
     search_index: bool = True
+    search_index_on_demand: bool = False
     peer_address: str | None = None  # With None, peers send their Raft messages over gRPC.
     auto_rebalance: bool = False
     cold: ColdOptions = ColdOptions()  # noqa: RUF009  # immutable
@@ -319,6 +320,8 @@ class NodeServer:
             cold_reader=self.cold_reader,
             budget=self.budget,
             leaders=LeaderIndexClient(self.cluster, self._channels),
+            on_demand=options.search_index_on_demand,
+            cold_after_ms=lambda: self.policy().cold_after_ms,
         )
         self._space.on_update = index.on_disk_space
         return index

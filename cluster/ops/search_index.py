@@ -16,6 +16,7 @@ TIMEOUT_S = 30.0
 
 # The states that nodes report and that need special treatment.
 READY, BUILDING, OFF, FAILED, LOW_DISK = "ready", "building", "off", "failed", "low_disk"
+ON_DEMAND = "on_demand"
 # The states of a replica on which its node has not reported.
 UNREACHABLE, UNSUPPORTED, ABSENT = "unreachable", "unsupported", "absent"
 _WITHOUT_INDEX = (OFF, UNREACHABLE, UNSUPPORTED, ABSENT)

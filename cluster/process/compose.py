@@ -270,6 +270,7 @@ def _build_node(settings: NodeSettings, account_key: bytes) -> ManagedServer:
         audit_file=settings.audit_file or settings.data_dir / "audit.jsonl",
         scrub_bytes_per_s=settings.scrub_bytes_per_s,
         search_index=settings.search_index,
+        search_index_on_demand=settings.search_index_on_demand,
         auto_rebalance=settings.auto_rebalance,
         connections_max=settings.connections_max,
         caller_limits=build_caller_limits(settings),

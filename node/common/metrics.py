@@ -165,6 +165,11 @@ class NodeMetrics:
             "Accounts whose search index awaits an update. 0 means that the index is complete.",
             registry=registry,
         )
+        self.index_runs = Gauge(
+            "mailraft_search_index_open_runs",
+            "Pending accounts whose update waits for more mail, and not for CPU time.",
+            registry=registry,
+        )
         self.index_bytes = Gauge(
             "mailraft_search_index_bytes",
             "Size of the search index on disk, in bytes.",

@@ -35,6 +35,16 @@ class AccountUpdate:
     has_more: bool = False
 
 
+def list_unindexed(db: IndexWriter, prefixes: Sequence[bytes]) -> Generator[None, None, set[bytes]]:
+    """Return those of the accounts that have no index."""
+    unindexed = set()
+    for prefix in prefixes:
+        if db.read_account(prefix) is None:
+            unindexed.add(prefix)
+        yield
+    return unindexed
+
+
 def list_positions(
     db: IndexWriter, view: View, updates: Sequence[AccountUpdate]
 ) -> Generator[None, None, list[pb.IndexPosition]]:

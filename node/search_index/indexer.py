@@ -6,8 +6,7 @@ time in which it can be undeleted. Whether a message is indexed thus follows fro
 The work is done by generators, which yield every few milliseconds and never within `transaction`.
 Each transaction leaves a correct index, so the work can be abandoned at any point.
 
-New messages get a small chunk of their own, and small chunks are merged later. Waiting for more
-messages instead would save few writes, and the mail of a quiet account could become cold first.
+New messages get a small chunk of their own, and small chunks are merged later.
 """
 
 from __future__ import annotations

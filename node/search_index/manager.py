@@ -3,7 +3,7 @@
 Applying an entry only notes which accounts have changed. These accounts are queued a few seconds
 later. One background task updates the queued accounts in batches, and sleeps without a timer while
 there are none. After a start, a snapshot or the replacement of a replica, it checks all accounts of
-the shard.
+the shard. While many accounts change, an account with little new mail waits for more (see runs.py).
 
 No failure of the index affects the node. A file that causes an error is deleted and built again.
 """
@@ -38,7 +38,15 @@ from mailraft.node.mailstore.cold import rows as cold_rows
 from mailraft.node.mailstore.queries import queries
 from mailraft.node.mailstore.queries.text_conditions import TextFilter
 from mailraft.node.replica.shard import Replica
-from mailraft.node.search_index import batches, copying, database, history, imap_summaries, indexer
+from mailraft.node.search_index import (
+    batches,
+    copying,
+    database,
+    history,
+    imap_summaries,
+    indexer,
+    runs,
+)
 from mailraft.node.search_index.batches import AccountUpdate
 from mailraft.node.search_index.cold_bodies import BodySource, ColdWindow
 from mailraft.node.search_index.database import IndexReader, IndexWriter
@@ -66,6 +74,9 @@ ERASE_INTERVAL_S = 60.0
 # The free disk space, as a multiple of the reserve, below which the index is deleted, below which
 # it stops growing, and above which it grows again. Mail is rejected only below the reserve itself.
 DELETE_BELOW, STOP_BELOW, RESUME_ABOVE = 1.5, 2.0, 2.5
+# A page that lacks this many summaries closes the account's run. A client that fetches each new
+# message on arrival does not, because it would cause one update for each message.
+MISSING_SUMMARIES_MIN = 8
 _STATUS_ACCOUNTS = 100  # The accounts that a status report reads before it yields.
 _QUEUED_ACCOUNTS = 10_000  # The accounts that a scan adds to the queue before it yields.
 
@@ -77,7 +88,7 @@ class IndexStatus:
     """The state of one replica's index. Both counts include messages that can be undeleted."""
 
     shard: GroupId
-    state: str  # One of "off", "building", "ready", "low_disk" and "failed".
+    state: str  # One of "off", "building", "ready", "on_demand", "low_disk" and "failed".
     messages: int
     indexed_messages: int
     pending_accounts: int
@@ -94,6 +105,7 @@ class SearchIndex:
 
     If it is not `enabled`, it deletes its files and decides no search. Setting `paused` suspends
     the background task, but not `fill`. Without `leaders`, followers parse all messages themselves.
+    With `on_demand`, an account gets its index only when it is searched.
     """
 
     def __init__(
@@ -107,10 +119,16 @@ class SearchIndex:
         cold_reader: ColdReader,
         budget: BackgroundBudget,
         leaders: copying.LeaderIndexClient | None = None,
+        on_demand: bool = False,
+        cold_after_ms: Callable[[], int] = lambda: 0,
     ) -> None:
         if enabled and not database.HAS_SQLITE:
             log.warning("the search index is off, because this Python has no sqlite3 module")
         self.enabled = enabled and database.HAS_SQLITE
+        self._on_demand = on_demand
+        self._cold_after_ms = cold_after_ms
+        self._active_accounts: set[bytes] = set()  # These have changed in the current interval.
+        self._uses_runs = False
         self._budget = budget
         self._throttle = Throttle(budget)
         self._has_backlog = False
@@ -138,6 +156,7 @@ class SearchIndex:
         # The functions copy the shards first, because metrics may be read on another thread.
         shards = self._shards.values()
         metrics.index_pending.set_function(lambda: sum(s.count_pending() for s in list(shards)))
+        metrics.index_runs.set_function(lambda: sum(len(s.runs) for s in list(shards)))
         metrics.index_bytes.set_function(lambda: sum(s.file.measure_bytes() for s in list(shards)))
 
     @property
@@ -234,7 +253,7 @@ class SearchIndex:
                 continue
             indexed = await self._read(shard, IndexReader.count_messages) or 0
             pending, size_bytes = shard.count_pending(), shard.file.measure_bytes()
-            state = "building" if pending else "ready"
+            state = "building" if pending else "on_demand" if self._on_demand else "ready"
             state = "failed" if shard.error else "low_disk" if self._is_low_on_space else state
             error = shard.error or (self._window.error if shard.waiting else "")
             result.append(
@@ -264,6 +283,8 @@ class SearchIndex:
         lookup = IndexLookup(snapshot, text_filter, partial(self._read, shard), within_s)
         is_usable = await lookup.open()
         self._metrics.index_lookups.labels("used" if is_usable else "unavailable").inc()
+        if self._on_demand and not is_usable and snapshot.has_mail:
+            shard.demand(prefix)
         if not is_usable or lookup.unindexed_count:
             self._wanted = replica.group, prefix
             shard.expedite(prefix)
@@ -274,8 +295,12 @@ class SearchIndex:
     ) -> list[bytes]:
         """Return the result of imap_summaries.read_summaries for an account."""
         shard = self._shards.get(group)
-        read = partial(imap_summaries.read_summaries, account_key_prefix(account_id), messages)
-        stored = None if shard is None else await self._read(shard, read)
+        if shard is None:
+            return [b""] * len(messages)
+        prefix = account_key_prefix(account_id)
+        stored = await self._read(shard, partial(imap_summaries.read_summaries, prefix, messages))
+        if stored and prefix in shard.runs and stored.count(b"") >= MISSING_SUMMARIES_MIN:
+            shard.expedite(prefix)
         return stored or [b""] * len(messages)
 
     async def read_chunks(self, request: pb.ReadIndexChunksRequest) -> list[pb.AccountChunks]:
@@ -289,7 +314,13 @@ class SearchIndex:
         queued = set()
         if is_leading and not is_stalled:
             queued = {each.prefix for each in positions if shard.is_queued(each.prefix)}
-        return await self._read(shard, partial(copying.read_chunks, positions, queued)) or []
+        results = await self._read(shard, partial(copying.read_chunks, positions, queued)) or []
+        for position, result in zip(positions, results, strict=False):
+            if self._on_demand and not result.row:
+                result.is_queued = False  # This node may never index the account.
+            if result.is_queued and position.prefix in shard.runs:
+                shard.expedite(position.prefix)
+        return results
 
     # ---- Following the node ----------------------------------------------------------------------
 
@@ -351,8 +382,9 @@ class SearchIndex:
         for effect in effects:
             if isinstance(effect, (Put, Delete)) and keys.is_account_record(effect.key):
                 prefix = effect.key[:-1]
-                if prefix not in shard.pending:
-                    shard.changed.add(prefix)
+                shard.note_change(prefix, effect)
+                if len(self._active_accounts) < runs.ACTIVE_ACCOUNTS_MIN:
+                    self._active_accounts.add(prefix)
         self._budget.note_activity()
         if not effects:  # A snapshot may have been installed, or the replica may have stopped.
             assert shard.replica is not None
@@ -360,7 +392,11 @@ class SearchIndex:
                 shard.replica
             )
             self._wakeup.set()
-        elif shard.changed and self._collect_timer is None:
+        elif self._active_accounts:
+            self._start_collect_timer()
+
+    def _start_collect_timer(self) -> None:
+        if self._collect_timer is None:
             loop = asyncio.get_running_loop()
             self._collect_timer = loop.call_later(COLLECT_S, self._queue_changed)
 
@@ -369,9 +405,16 @@ class SearchIndex:
             return
         self._collect_timer.cancel()
         self._collect_timer = None
+        self._uses_runs = len(self._active_accounts) >= runs.ACTIVE_ACCOUNTS_MIN and not self._fills
+        self._active_accounts.clear()
+        opened_before_s = time.monotonic() - runs.compute_age_limit_s(self._cold_after_ms())
+        runs_max = runs.OPEN_RUNS_MAX if self._uses_runs else 0
         for shard in self._shards.values():
-            shard.queue(shard.changed)
-            shard.changed.clear()
+            shard.queue_changed()
+            shard.close_runs(opened_before_s, runs_max // len(self._shards))
+        # No entry announces that the load has ended.
+        if self._uses_runs or any(shard.runs for shard in self._shards.values()):
+            self._start_collect_timer()
         self._wakeup.set()
 
     # ---- Working ---------------------------------------------------------------------------------
@@ -440,6 +483,7 @@ class SearchIndex:
         assert replica is not None
         if self._is_low_on_space and not shard.file.exists:
             shard.pending.clear()
+            shard.may_open_run.clear()
             shard.needs_scan, shard.is_deferred = False, True
         elif shard.needs_scan and not (shard.file.exists or _has_accounts(replica.view)):
             shard.needs_scan = False  # An empty shard needs no files.
@@ -470,10 +514,14 @@ class SearchIndex:
             self._store.body_reader(replica.group),
             self._window.get_bodies(replica.group),
         )
-        prefixes = shard.begin_batch(1 if is_wanted else batches.ACCOUNTS_MAX)
+        shard.begin_batch(1 if is_wanted else batches.ACCOUNTS_MAX)
+        await self._skip_accounts(shard, replica)
+        prefixes = shard.updating
+        if not prefixes:
+            return 0
         may_be_cold = cold_rows.read_shard(view) is not None
         updates = [AccountUpdate(each, open_bodies(may_be_cold=may_be_cold)) for each in prefixes]
-        if messages_max:
+        if messages_max and not replica.stopped:
             updates = await self._add_copies(shard, replica, updates, may_wait=not is_wanted)
         if replica.stopped or replica.view is not view:
             raise _InterruptedError
@@ -486,6 +534,18 @@ class SearchIndex:
         added = sum(each.added for each in updates)
         self._metrics.index_messages.inc(added)
         return added
+
+    async def _skip_accounts(self, shard: ShardIndex, replica: Replica) -> None:
+        """Remove the accounts from the batch that need no index, or that can wait for more mail."""
+        if self._on_demand:
+            listing = _open_and(shard.file, batches.list_unindexed, shard.updating)
+            unindexed = await self._run(shard, listing)
+            shard.skip(unindexed - shard.demanded)
+        prefixes = shard.may_open_run.intersection(shard.updating)
+        if self._uses_runs and prefixes and not replica.stopped:
+            work = _open_and(shard.file, runs.plan_runs, replica.view.pin(), prefixes, shard.source)
+            shard.open_runs(await self._run(shard, work))
+            self._start_collect_timer()
 
     async def _add_copies(
         self, shard: ShardIndex, replica: Replica, updates: list[AccountUpdate], *, may_wait: bool

@@ -5,17 +5,21 @@ from __future__ import annotations
 import asyncio
 import math
 from collections import OrderedDict
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 
+from mailraft.internal.v1 import record_pb2
+from mailraft.node.common.interfaces import Delete, Put
 from mailraft.node.mailstore.cold import rows as cold_rows
 from mailraft.node.replica.shard import Replica
 from mailraft.node.search_index.batches import AccountUpdate
+from mailraft.node.search_index.runs import OpenRun
 from mailraft.node.search_index.shard_file import ShardFile
 
 RETRY_MIN_S, RETRY_MAX_S = 1.0, 3_600.0
 # A follower asks its leader again after a time that grows with the number of waiting accounts, so
 # that asking takes a small share of its CPU.
 POLL_MIN_S, POLL_PER_ACCOUNT_S, POLL_MAX_S = 0.1, 0.01, 60.0
+_CLOSED_RUNS_MAX = 10_000  # This limits the time for which one call blocks the event loop.
 
 
 class ShardIndex:
@@ -30,6 +34,10 @@ class ShardIndex:
         # once, which bounds the queue.
         self.pending: OrderedDict[bytes, None] = OrderedDict()
         self.changed: set[bytes] = set()  # The accounts that are queued when COLLECT_S has passed.
+        # The accounts that wait for more mail, with the oldest run first.
+        self.runs: OrderedDict[bytes, OpenRun] = OrderedDict()
+        self.may_open_run: set[bytes] = set()  # These are queued only because they have changed.
+        self.demanded: set[bytes] = set()  # A search has asked for the first index of these.
         # The accounts whose next message is cold, each with the positions of its bodies.
         self.waiting: dict[bytes, tuple[cold_rows.Position, ...]] = {}
         # This many queued accounts get their turn before the next read from the bucket, because
@@ -70,25 +78,82 @@ class ShardIndex:
         return self.needs_scan or any(prefix in each for each in self._list_queues())
 
     def _list_queues(self) -> tuple[Collection[bytes], ...]:
-        return self.pending, self.changed, self.waiting, self.postponed, self.updating
+        return self.pending, self.changed, self.waiting, self.postponed, self.updating, self.runs
+
+    def note_change(self, prefix: bytes, effect: Put | Delete) -> None:
+        """Record that an entry has written or deleted the record of an account."""
+        run = self.runs.get(prefix)
+        if run is None:
+            if prefix not in self.pending:
+                self.changed.add(prefix)
+        elif isinstance(effect, Delete) or not run.admits(
+            record_pb2.AccountRecord.FromString(effect.value)
+        ):
+            self.changed.add(prefix)
+
+    def queue_changed(self) -> None:
+        """Queue the accounts that have changed since the last call."""
+        changed = self.changed
+        self.changed = set()
+        for prefix in changed:
+            # A change must not delay an update that is already due, or restart the age of a run.
+            if not self.is_queued(prefix):
+                self.may_open_run.add(prefix)
+            self.runs.pop(prefix, None)
+            self.pending[prefix] = None
+
+    def close_runs(self, opened_before_s: float, kept_max: int) -> None:
+        """Queue the accounts of the runs that are too old or too many."""
+        for _ in range(min(len(self.runs), _CLOSED_RUNS_MAX)):
+            prefix, run = next(iter(self.runs.items()))
+            if run.opened_s >= opened_before_s and len(self.runs) <= kept_max:
+                return
+            self.queue([prefix])
 
     def queue(self, prefixes: Iterable[bytes]) -> None:
         """Add accounts to the end of the queue, unless they are already in it."""
-        self.pending.update(dict.fromkeys(prefixes))
+        for prefix in prefixes:
+            self.runs.pop(prefix, None)
+            self.may_open_run.discard(prefix)
+            self.pending[prefix] = None
 
     def expedite(self, prefix: bytes) -> None:
-        """Queue an account now if it waits for a timer."""
-        if prefix in self.changed or prefix in self.postponed:
+        """Queue an account now if it waits for a timer or for more mail."""
+        self.may_open_run.discard(prefix)
+        if prefix in self.changed or prefix in self.postponed or prefix in self.runs:
             self.changed.discard(prefix)
             self.postponed.pop(prefix, None)
             self.queue([prefix])
             self._wake_up()
 
-    def begin_batch(self, count: int) -> Sequence[bytes]:
+    def demand(self, prefix: bytes) -> None:
+        """Have an account indexed by a node that indexes on demand."""
+        self.demanded.add(prefix)
+        self.queue([prefix])
+        self._wake_up()
+
+    def begin_batch(self, count: int) -> None:
         """Take up to `count` accounts from the front of the queue."""
         count = min(count, len(self.pending))
         self.updating = [self.pending.popitem(last=False)[0] for _ in range(count)]
-        return self.updating
+
+    def open_runs(self, planned: Mapping[bytes, OpenRun]) -> None:
+        """Let accounts of the batch wait, unless their update became due during the planning."""
+        opened = {
+            each for each in planned if each in self.may_open_run and each not in self.pending
+        }
+        for prefix in opened:
+            self.runs[prefix] = planned[prefix]
+        self.skip(opened)
+
+    def skip(self, prefixes: Collection[bytes]) -> None:
+        """Remove accounts from the batch without updating them."""
+        self.updating = [each for each in self.updating if each not in prefixes]
+        self.turns_before_read = max(0, self.turns_before_read - len(prefixes))
+        for prefix in prefixes:
+            self.may_open_run.discard(prefix)
+            self.waiting.pop(prefix, None)
+            self.postponed.pop(prefix, None)
 
     def end_batch(self, finished: Sequence[AccountUpdate], is_low_on_space: bool) -> None:
         """Queue the remaining work of a batch, of whose accounts the first were updated."""
@@ -101,6 +166,8 @@ class ShardIndex:
             self.waiting.pop(prefix, None)
             self.postponed.pop(prefix, None)
             if not update.has_more:
+                self.may_open_run.discard(prefix)
+                self.demanded.discard(prefix)
                 continue
             if is_low_on_space:
                 self.is_deferred = True
@@ -124,7 +191,7 @@ class ShardIndex:
         if self._poll_timer is not None:
             self._poll_timer.cancel()
             self._poll_timer = None
-            self.queue(self.postponed)
+            self.pending.update(self.postponed)
             self.postponed.clear()
             self._wake_up()
 

@@ -58,7 +58,7 @@ class IndexedNode:
     def index(self) -> SearchIndex:
         return self.server.search_index
 
-    async def start(self, *, enabled: bool = True) -> None:
+    async def start(self, *, enabled: bool = True, on_demand: bool = False) -> None:
         self.registry = CollectorRegistry()
         options = NodeOptions(
             data_dir=self.directory,
@@ -66,6 +66,7 @@ class IndexedNode:
             credentials=Insecure(),
             registry=self.registry,
             search_index=enabled,
+            search_index_on_demand=on_demand,
         )
         self.server = _ManualNode(options=options, maps=ClusterMaps(self._map, 1))
         self.server.clock_ms, self.index.paused = self._clock_ms, True

@@ -136,7 +136,9 @@ def _summarize(indexes: Sequence[ReplicaIndex]) -> tuple[str, ExitCode]:
         return "BUILDING", ExitCode.OK
     if states == {search_index.READY}:
         return "READY", ExitCode.OK
-    return "PARTIAL" if search_index.READY in states else "OFF", ExitCode.OK
+    if states & {search_index.READY, search_index.ON_DEMAND}:
+        return "PARTIAL", ExitCode.OK
+    return "OFF", ExitCode.OK
 
 
 def _format_row(index: ReplicaIndex) -> tuple[object, ...]:

@@ -125,6 +125,12 @@ class NodeSettings(ServerSettings):
     Without the index, a search has the same results but must read every message. Turning the index
     off deletes it.
     """
+    search_index_on_demand: bool = False
+    """Add an account to the search index only once its text has been searched on this node.
+
+    This saves CPU time and disk space if searches are rare. The first search of an account must
+    read every message, including cold mail.
+    """
     auto_rebalance: bool = False
     """Start a rebalance automatically if this node has no replicas yet, or if it can hold a replica
     of a shard that has too few. Otherwise, a new node waits for `mailraft rebalance start`.

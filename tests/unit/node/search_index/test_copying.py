@@ -11,7 +11,7 @@ from mailraft.internal.v1 import record_pb2, search_index_service_pb2_grpc
 from mailraft.internal.v1 import search_index_service_pb2 as pb
 from mailraft.mime import message_text
 from mailraft.node.mailstore.accounts.account_change import account_key_prefix
-from mailraft.node.search_index import chunks, copying, database, indexer, manager
+from mailraft.node.search_index import chunks, copying, database, indexer, manager, runs
 from mailraft.node.search_index.checksums import IndexDamagedError
 from three_nodes import SHARD, ThreeNodes, run_three_nodes, wait_until
 
@@ -182,3 +182,30 @@ async def test_a_text_is_written_twice_and_leaves_no_copy(tmp_path):
         files = node.read_index_files()
         assert [each in files for each in frames] == [False] * 7 + [True] * 2
         assert await node.find("secret") == set(ids[4:])
+
+
+async def test_a_leader_closes_the_run_for_which_a_follower_waits(nodes, monkeypatch):
+    """A follower with less load, or of an older release, still copies instead of parsing."""
+    leader, follower, _ = list_indexes(nodes)
+    monkeypatch.setattr(manager, "COLLECT_S", 3_600)
+    await deliver(nodes, ["apple"])
+    follower._queue_changed()
+    monkeypatch.setattr(runs, "ACTIVE_ACCOUNTS_MIN", 1)
+    leader._queue_changed()
+    leader.paused = False
+    await wait_until(lambda: read_metric(nodes, "open_runs")[0] == len(ACCOUNTS))
+    follower.paused = False
+    await wait_until(lambda: read_metric(nodes, "messages_total")[1] == len(ACCOUNTS))
+    assert read_metric(nodes, "parsed_messages_total")[1] == 0
+
+
+async def test_a_follower_does_not_wait_for_a_leader_that_indexes_on_demand(nodes, monkeypatch):
+    """The leader has the changed accounts in its queue, but will not index them."""
+    leader, follower, _ = list_indexes(nodes)
+    monkeypatch.setattr(manager, "COLLECT_S", 3_600)
+    leader._on_demand = True
+    leader.paused = False
+    await deliver(nodes, ["apple"])
+    follower._queue_changed()
+    follower.paused = False
+    await wait_until(lambda: read_metric(nodes, "messages_total") == [0, len(ACCOUNTS), 0])
