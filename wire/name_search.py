@@ -69,7 +69,10 @@ def get_sort_key(name: str) -> tuple[str, str]:
 
 def get_domain(name: str) -> str:
     """Return the domain of a name in lower-case ASCII, or "" if it has none."""
-    return _convert_domain(MailAddress.parse(name).domain)[0]
+    _, at, domain = name.rpartition("@")
+    if not at or '"' in name:  # Parsing every name would slow down the index of names.
+        domain = MailAddress.parse(name).domain
+    return _convert_domain(domain)[0]
 
 
 def get_searched_text(name: str) -> str:

@@ -4,6 +4,8 @@ Each size has one process with a web server and a node. All accounts are in a si
 the worst case for the index of names. Each request returns the same number of accounts at both
 sizes. The benchmark fails if a median at the larger size is more than twice that at the smaller.
 The CPU time of the server's event loop is compared too, because a busy machine hides differences.
+
+With --against, it compares the first list after a restart with that of another checkout instead.
 """
 
 from __future__ import annotations
@@ -12,12 +14,11 @@ import argparse
 import asyncio
 import multiprocessing
 import os
-import random
 import re
 import tempfile
 import time
 from collections.abc import Iterator
-from contextlib import closing, contextmanager, suppress
+from contextlib import closing, contextmanager
 from http.client import HTTPConnection
 from multiprocessing.connection import Connection
 from pathlib import Path
@@ -28,20 +29,14 @@ from urllib.parse import urlencode
 from tests.support.web_site import run_web_site
 
 from bench import figures
-from mailraft.accounts import search
+from bench.growth import first_list
+from bench.growth.first_list import DEADLINE_S, SMALL_DOMAIN, SMALL_DOMAIN_ACCOUNTS
 from mailraft.accounts.administration.authority import GLOBAL_AUTHORITY, AdminAuthority
-from mailraft.internal.v1.command_pb2 import Command, CreateAccount
-from mailraft.node.common.interfaces import Proposal
-from mailraft.node.server import NodeServer
 from mailraft.web.api.paging import encode_cursor
-from mailraft.wire import errors
 
 FEW, MANY, REPEATS, RATIO_MAX = 1_000, 100_000, 41, 2.0
-PAGE_ACCOUNTS, SMALL_DOMAIN_ACCOUNTS, BATCH_ACCOUNTS = 50, 10, 500
-DEADLINE_S, INDEXING_ATTEMPTS_MAX = 120, 10
-SMALL_DOMAIN = "small.example"
+PAGE_ACCOUNTS = 50
 PATHS = {"page": "/admin/accounts", "API": "/api/v1/accounts"}
-_SYLLABLES = [consonant + vowel for consonant in "bdfghklmnprstvwz" for vowel in "aeiou"]
 _NAME = re.compile(r"[a-z]+\.[a-z]+@\w+\.example")
 
 
@@ -80,31 +75,9 @@ class FilledSite(NamedTuple):
         return int(Path(f"/proc/{self.pid}/schedstat").read_text().split()[0]) / 1e6
 
 
-def _generate_names(count: int) -> list[str]:
-    rng, names = random.Random(1), {"tina.lindberg@site0.example"}
-    while len(names) < count:
-        first, last = ("".join(rng.choices(_SYLLABLES, k=length)) for length in (2, 4))
-        is_small = len(names) <= SMALL_DOMAIN_ACCOUNTS
-        domain = SMALL_DOMAIN if is_small else f"site{rng.randrange(20)}.example"
-        names.add(f"{first}.{last}@{domain}")
-    return sorted(names)
-
-
-async def _create_accounts(node: NodeServer, names: list[str]) -> None:
-    """Propose the accounts directly and without name pointers, which is much faster than RPCs."""
-    [replica] = node.replicas()
-    for start in range(0, len(names), BATCH_ACCOUNTS):
-        actions = (
-            CreateAccount(account_id=name, pointer_round=node.name_pointers.current_round)
-            for name in names[start : start + BATCH_ACCOUNTS]
-        )
-        commands = (Command(time_ms=node.wall_ms(), create_account=each) for each in actions)
-        await replica.propose_all(map(Proposal, commands), deadline_s=node.now_s() + DEADLINE_S)
-
-
 async def _serve(directory: Path, count: int, parent: Connection) -> None:
     async with run_web_site(directory) as site:
-        headers, names = {}, _generate_names(count)
+        headers, names = {}, first_list.generate_names(count)
         for limited, authority in (
             (False, GLOBAL_AUTHORITY),
             (True, AdminAuthority((SMALL_DOMAIN,))),
@@ -112,16 +85,10 @@ async def _serve(directory: Path, count: int, parent: Connection) -> None:
             admin = await site.log_in_admin(f"zz{limited:d}", authority)
             headers["page", limited] = {"Cookie": "; ".join(map("=".join, admin.cookies.items()))}
             headers["API", limited] = (await site.use_token(authority)).headers
-        await _create_accounts(site.node, names)
+        await first_list.create_accounts(site.node, names)
         start_s = time.process_time()
-        total = 0
-        for _ in range(INDEXING_ATTEMPTS_MAX):
-            with suppress(errors.TimedOutError):  # The next search continues the indexing.
-                total = (await search.search_accounts(site.store, "berg")).total
-                break
+        await first_list.search_until_indexed(site.store, "berg", count)
         indexing_s = time.process_time() - start_s
-        if total < count:
-            raise RuntimeError(f"only {total} of {count} accounts were found")
         parent.send(
             FilledSite(
                 site.url.removeprefix("http://"), headers, names[-100], indexing_s, os.getpid()
@@ -186,8 +153,16 @@ def _compare(sites: tuple[FilledSite, FilledSite], repeats: int) -> Iterator[lis
 def main(arguments: list[str]) -> int:
     parser = argparse.ArgumentParser(prog="python -m bench web-accounts", description=__doc__)
     parser.add_argument("--quick", action="store_true", help="create only 2,000 accounts")
-    is_quick = parser.parse_args(arguments).quick
+    parser.add_argument("--against", type=Path, metavar="TREE", help="a checkout with a .venv")
+    parser.add_argument("--rounds", type=int, default=5, help="the number of pairs for --against")
+    parsed = parser.parse_args(arguments)
+    if parsed.rounds < 1:
+        parser.error("--rounds must be at least 1")
+    is_quick = parsed.quick
     many = 2 * FEW if is_quick else MANY
+    if parsed.against:
+        print("\n".join(first_list.compare_checkouts(parsed.against, many, parsed.rounds)))
+        return 0
     with _run_site(FEW) as small, _run_site(many) as large:
         rows = list(_compare((small, large), 3 if is_quick else REPEATS))
     sizes = (f"{size:,} accounts, ms" for size in (FEW, many))

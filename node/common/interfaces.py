@@ -270,6 +270,12 @@ class LiveView(View, Protocol):
         Hold the result for one RPC at most.
         """
 
+    def read_first_rows(self, start: bytes, end: bytes, count: int) -> list[tuple[bytes, bytes]]:
+        """Return the first row of each of up to `count` accounts with start <= key < end.
+
+        That row is the account's record, unless the account was deleted.
+        """
+
 
 # This class is not frozen, because a frozen dataclass takes twice as long to construct and one
 # delivery creates fourteen of these objects on each replica.

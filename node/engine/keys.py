@@ -159,6 +159,7 @@ _THREAD_TASK = 30
 _TOMBSTONE = 255  # Sorts after every other row of its account.
 _TIME_BIAS = 1 << 63  # Makes times before 1970 sort first.
 # These formats encode a row family followed by the fields of its keys.
+_AFTER_TOMBSTONE = bytes((_TOMBSTONE, 255))
 _ACCOUNT_FAMILY = bytes((_ACCOUNT,))
 _FAMILY_U32, _FAMILY_U64 = struct.Struct(">BI"), struct.Struct(">BQ")
 _FAMILY_TWO_U64 = struct.Struct(">BQQ")
@@ -183,6 +184,11 @@ def parse_slot(key: bytes) -> int:
 
 def parse_account(key: bytes) -> bytes:
     return key[3 : 3 + key[2]]
+
+
+def skip_account(key: bytes) -> bytes:
+    """Return a key that follows all rows of the same account, and precedes the next account."""
+    return key[: 3 + key[2]] + _AFTER_TOMBSTONE
 
 
 def account_record(prefix: bytes) -> bytes:

@@ -97,6 +97,20 @@ class StateView:
         rows = self._backend.pin(keys.STATE, keys.prefix_end(self._prefix), bulk=bulk)
         return PinnedView(rows, self._prefix)
 
+    def read_first_rows(self, start: bytes, end: bytes, count: int) -> list[tuple[bytes, bytes]]:
+        size = len(self._prefix)
+        start = self._prefix + start
+        end = self._prefix + end
+        # All accounts share one iterator, because creating it costs more than a seek.
+        pinned = self._backend.pin(keys.STATE, end)
+        found: list[tuple[bytes, bytes]] = []
+        while len(found) < count and (rows := pinned.rows(start, end, 1)):
+            stored_key, value = rows[0]
+            key = stored_key[size:]
+            found.append((key, value))
+            start = self._prefix + keys.skip_account(key)
+        return found
+
     def scan_bulk(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
         """Return a point-in-time scan for background work, which a reader thread may consume."""
         rows = self._backend.scan_bulk(keys.STATE, self._prefix + start, self._prefix + end)

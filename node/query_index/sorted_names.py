@@ -7,10 +7,14 @@ from collections.abc import Iterator
 from itertools import islice
 from typing import Final
 
+import numpy as np
+
 from mailraft.wire.name_search import get_searched_text, get_sort_key
 
 BLOCK_NAMES_MAX: Final = 256
-_SIGNATURE_BITS: Final = 8_192
+_EXTENDED_BLOCK_NAMES: Final = 192  # A full block would be split by the next new name.
+_HASH_BITS: Final = 13
+_HASH_FACTOR: Final = np.uint32(2_654_435_761)  # This prime is near 2**32 over the golden ratio.
 
 
 class _NameBlock:
@@ -54,6 +58,18 @@ class SortedNames:
             self._blocks.insert(number + 1, upper)
             self._changed.add(upper)
 
+    def extend(self, names: list[str]) -> None:
+        """Add sorted names, all of which follow those in the set."""
+        self._count += len(names)
+        while names:
+            if not self._blocks or len(self._blocks[-1].names) >= _EXTENDED_BLOCK_NAMES:
+                self._blocks.append(_NameBlock([]))
+            block = self._blocks[-1]
+            room = _EXTENDED_BLOCK_NAMES - len(block.names)
+            block.names += names[:room]
+            self._changed.add(block)
+            names = names[room:]
+
     def remove(self, name: str) -> None:
         """Remove a name that is in the set."""
         number = self._find_block(name)
@@ -93,9 +109,12 @@ class SortedNames:
 
 def _compute_signature(text: str) -> int:
     """Return a Bloom filter of the substrings of a text that have two or three characters."""
-    trigrams = {text[start : start + 3] for start in range(len(text) - 1)}
-    bits = bytearray(_SIGNATURE_BITS // 8)
-    for each in trigrams | {trigram[:2] for trigram in trigrams}:
-        position = hash(each) % _SIGNATURE_BITS
-        bits[position >> 3] |= 1 << (position & 7)
-    return int.from_bytes(bits)
+    if len(text) <= 1:
+        return 0
+    characters = np.frombuffer(text.encode("utf-32-le"), dtype="<u4")
+    bigrams = (characters[:-1] * _HASH_FACTOR + characters[1:]) * _HASH_FACTOR
+    trigrams = (bigrams[:-1] + characters[2:]) * _HASH_FACTOR
+    bits = np.zeros(1 << _HASH_BITS, dtype=np.bool_)
+    for hashes in (bigrams, trigrams):
+        bits[hashes >> (32 - _HASH_BITS)] = True
+    return int.from_bytes(np.packbits(bits).tobytes())

@@ -128,7 +128,8 @@ class NameSearchHandler:
             raise
 
     def _drop_index(self, replica: Replica) -> None:
-        _, unsubscribe = self._indexes.pop(replica)
+        index, unsubscribe = self._indexes.pop(replica)
+        index.close()
         unsubscribe()
 
 

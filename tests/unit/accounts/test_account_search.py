@@ -15,7 +15,7 @@ from mailraft.accounts.aliases.references import AliasReferences
 from mailraft.accounts.renaming.account import rename_account
 from mailraft.accounts.search import ALIAS, TEAM, USER
 from mailraft.client import AsyncClient, errors
-from mailraft.node.query_index import sorted_names
+from mailraft.node.query_index import shard_names, sorted_names
 from mailraft.node.query_index.shard_names import ShardNames
 from mailraft.wire.name_search import FORWARD_ATTRIBUTE, TEAM_ATTRIBUTE, get_sort_key
 from three_nodes import ThreeNodes, wait_until
@@ -138,6 +138,7 @@ async def test_a_deletion_needs_no_listing(mail, monkeypatch):
 
 async def test_changes_while_the_index_is_built(mail, monkeypatch):
     """Names that change before and after the position of the scan are indexed correctly."""
+    monkeypatch.setattr(shard_names, "READ_NAMES_MAX", 1)
     for number in range(8):
         await mail.create_account(f"old{number}")
     read_next, steps = ShardNames.read_next, [1] * 4
