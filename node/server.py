@@ -462,6 +462,7 @@ class NodeServer:
         yield self.splitter.prefetcher.declare_task()
         yield self.search_index.declare_task()
         yield self.table_saver.declare_task()
+        yield self.table_saver.eraser.declare_task()
         yield cold.monitor.declare_task()
         housekeeper = Housekeeper(
             maintained,

@@ -165,3 +165,33 @@ class SearchCalls(ClientBase):
             request.page_token = response.next_page_token
             if not request.page_token:
                 return ranges
+
+    def sort_uids(
+        self,
+        account_id: str,
+        mailbox: Mailbox,
+        uids: Sequence[int],
+        criteria: Sequence[tuple[str, bool]],
+        *,
+        uid_validity: int,
+        sizes_bytes: Sequence[int] = (),
+        **args: Unpack[ReadArgs],
+    ) -> list[int]:
+        """Return those of up to 100,000 ascending UIDs that exist, in an order of IMAP SORT.
+
+        A criterion is a key such as "SUBJECT", and whether it is reversed. "SIZE" compares
+        `sizes_bytes`, which has an item for each UID. Raises UidValidityMismatchError, or
+        UnimplementedError if a server is older than 0.7.0.
+        """
+        request = query_pb2.SortUidsRequest(
+            account_id=account_id,
+            mailbox_id=self._resolve_mailbox_id(account_id, mailbox, args),
+            uid_validity=uid_validity,
+            uids=uids,
+            criteria=[
+                query_pb2.SortCriterion(key=key, reverse=reverse) for key, reverse in criteria
+            ],
+            sizes_bytes=sizes_bytes,
+        )
+        response: query_pb2.SortUidsResponse = self._read(request, args)
+        return response.uids[:]

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter, OrderedDict
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from itertools import islice
@@ -13,11 +13,15 @@ from typing import TypeVar
 import numpy as np
 
 from mailraft.internal.v1 import record_pb2
+from mailraft.node.common.interfaces import View
 from mailraft.node.engine import keys
 from mailraft.node.mailstore.queries import changes, deleted_mailboxes, thread_ids
+from mailraft.node.mailstore.queries.filters import SearchCandidate
+from mailraft.node.query_index.arrays import Column, Rows
 from mailraft.node.query_index.result_list import ListDefinition, ResultList
+from mailraft.node.query_index.sort_keys import RowKeys, SortField
 from mailraft.node.query_index.steps import Steps, run_in_thread, wait_for
-from mailraft.node.query_index.table import ROW, Column, QueryTable, Rows
+from mailraft.node.query_index.table import ROW, QueryTable
 from mailraft.node.query_index.threads import ThreadCounts, find_trash
 from mailraft.node.search_index.history import PinnedAccount
 
@@ -27,6 +31,8 @@ UPDATE_ROWS = 4_096
 INLINE_ROWS_MAX = 8_192
 LISTS_MAX = 32
 _CHUNK_ROWS = 64
+# Scanning this many consecutive records is faster than looking up one of them.
+_SCANNED_ROWS_PER_LOOKUP = 3
 _OVERHEAD_BYTES = 4_096
 
 _Result = TypeVar("_Result")
@@ -157,6 +163,56 @@ class AccountIndex:
         self.progress = progress
         return is_current
 
+    def complete_keys(
+        self,
+        account: PinnedAccount,
+        fields: Sequence[SortField],
+        rows: Rows,
+        should_pause: Callable[[], bool],
+    ) -> Steps[bool]:
+        """Read the next sort keys that rows lack, and return whether they now have all of them.
+
+        The table must be up to date.
+        """
+        table = self.table
+        row_keys = RowKeys(table, fields)
+
+        def find_missing() -> Rows:
+            missing = rows[row_keys.prepare(rows)]
+            return missing[table.is_in_mailbox(missing, 0)]
+
+        missing = yield from self.compute(find_missing)
+        batch = np.sort(missing[:UPDATE_ROWS])
+        values = []
+        for record in _decode_records(account.view, account.prefix, table["number"][batch]):
+            values.append(row_keys.extract(SearchCandidate(record)))
+            if should_pause():
+                yield None
+        if values:
+            yield from self.compute(partial(row_keys.store, batch, values))
+        return len(batch) == len(missing)
+
+    def add_messages(
+        self,
+        view: View,
+        prefix: bytes,
+        numbers: Column,
+        fields: Sequence[SortField],
+        should_pause: Callable[[], bool],
+    ) -> Steps[None]:
+        """Fill a temporary index with some messages, in ascending order, and their sort keys."""
+        row_keys = RowKeys(self.table, fields)
+        for start in range(0, len(numbers), UPDATE_ROWS):
+            entries = []
+            values = []
+            for record in _decode_records(view, prefix, numbers[start : start + UPDATE_ROWS]):
+                entries.append(self.table.encode(record))
+                values.append(row_keys.extract(SearchCandidate(record)))
+                if should_pause():
+                    yield None
+            rows = yield from self.compute(partial(self.table.store, np.array(entries, ROW)))
+            yield from self.compute(partial(row_keys.store, rows, values))
+
     def _decode(
         self, stored: bytes, cleared: deleted_mailboxes.ClearingMailboxes
     ) -> record_pb2.MessageRecord | None:
@@ -186,6 +242,25 @@ class AccountIndex:
     def _mark_changed(self, rows: Rows) -> None:
         for each in self.lists.values():
             each.mark_changed(rows)
+
+
+def read_stored_records(view: View, prefix: bytes, numbers: Sequence[int]) -> list[bytes]:
+    """Return the serialized records of existing messages, given in ascending order."""
+    wanted = keys.message_records(prefix, map(keys.U64.pack, numbers))
+    if numbers and numbers[-1] - numbers[0] < _SCANNED_ROWS_PER_LOOKUP * (len(numbers) - 1):
+        scanned = dict(view.scan(wanted[0], wanted[-1] + b"\0"))
+        return [scanned[each] for each in wanted]
+    stored = [each for each in view.get_many(wanted) if each is not None]
+    assert len(stored) == len(numbers), "the query index lists a missing message"
+    return stored
+
+
+def _decode_records(
+    view: View, prefix: bytes, numbers: Column
+) -> Iterator[record_pb2.MessageRecord]:
+    for start in range(0, len(numbers), _CHUNK_ROWS):
+        stored = read_stored_records(view, prefix, numbers[start : start + _CHUNK_ROWS].tolist())
+        yield from map(record_pb2.MessageRecord.FromString, stored)
 
 
 def _read_messages(

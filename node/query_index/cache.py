@@ -26,6 +26,8 @@ QUERY_CACHE_BYTES_DEFAULT = 256 * 1024 * 1024
 LARGE_ACCOUNT_MESSAGES = 20_000
 # The estimate of the memory for one message in a table, and again in a list that is being built.
 _MESSAGE_BYTES = 64
+# This many rows are loaded from a file in the time that reading one message record takes.
+_LOADED_ROWS_PER_RECORD = 100
 
 # The key prefix of an account and, for a PartialIndex, its mailboxes.
 _IndexKey = bytes | tuple[bytes, frozenset[int]]
@@ -66,6 +68,19 @@ class QueryCache(Collector):
         version = parsed.parser_version - (parsed.done_before < keys.prefix_end(prefix))
         source = f"{replica.replica} {self._get_generation(replica.group)} {version}"
         return history.read_snapshot(view, prefix, source)
+
+    def estimate_backlog(self, replica: Replica, view: View, prefix: bytes) -> int:
+        """Return the work of bringing an account's table up to date, as a number of records."""
+        account = self.read_account(replica, view, prefix)
+        if account is None:
+            return 0
+        messages = account.record.used_messages
+        index = self._indexes.get(prefix)
+        if index is not None and account.continues(index.progress):
+            return min(messages, account.record.next_message - index.progress.scanned_end)
+        if messages >= LARGE_ACCOUNT_MESSAGES and self._files and self._files.exists(prefix):
+            return messages // _LOADED_ROWS_PER_RECORD
+        return messages
 
     @contextmanager
     def use(

@@ -19,10 +19,10 @@ from mailraft.node.engine import keys
 from mailraft.node.mailstore.queries import changes
 from mailraft.node.mailstore.rights.visible_changes import VisibleChanges
 from mailraft.node.query_index import table_filter
+from mailraft.node.query_index.arrays import Column, Rows
 from mailraft.node.query_index.partial_index import PartialIndex, list_thread_keys
 from mailraft.node.query_index.result_list import ResultList
 from mailraft.node.query_index.steps import Steps
-from mailraft.node.query_index.table import Column, Rows
 from mailraft.node.query_index.threads import find_live_members, find_trash
 from mailraft.node.search_index.history import PinnedAccount
 from mailraft.v1 import common_pb2
@@ -153,7 +153,7 @@ def _find_first_matches(index: PartialIndex, results: ResultList, unchanged: Row
     is_match = results.matches[unchanged]
     parts = index.compute_threads(results.table["number"][unchanged])[is_match]
     matches = unchanged[is_match]
-    order = np.argsort(results.keys.get(matches), kind="stable")
+    order = results.keys.argsort(matches)
     _, first = np.unique(parts[order], return_index=True)
     return matches[order[first]]
 

@@ -16,7 +16,8 @@ from mailraft.internal.v1 import record_pb2
 from mailraft.node.mailstore.messages.threads import compute_keys
 from mailraft.node.mailstore.queries.deleted_mailboxes import ClearingMailboxes
 from mailraft.node.query_index.account_index import AccountIndex, TableProgress
-from mailraft.node.query_index.table import NUMBER_MAX, Column, QueryTable, Rows
+from mailraft.node.query_index.arrays import Column, Rows
+from mailraft.node.query_index.table import NUMBER_MAX, QueryTable
 from mailraft.node.search_index.history import PinnedAccount
 from mailraft.v1.message_pb2 import Derived
 

@@ -15,7 +15,8 @@ import numpy as np
 from mailraft.node.mailstore.queries.search import SortKey
 from mailraft.node.mailstore.queries.thread_ids import ResolvedFilter
 from mailraft.node.query_index import sort_keys, table_filter
-from mailraft.node.query_index.table import Mask, QueryTable, Rows, grow
+from mailraft.node.query_index.arrays import Mask, Rows, grow
+from mailraft.node.query_index.table import QueryTable
 from mailraft.wire import tokens
 
 # Computing all keys of a list this long is faster than a binary search that computes a few.
@@ -84,7 +85,7 @@ class ResultList:
 
     def sort(self, rows: Rows) -> Rows:
         """Return matching rows in the order of the list, with their threads collapsed if it is."""
-        rows = rows[np.argsort(self.keys.get(rows), kind="stable")]
+        rows = rows[self.keys.argsort(rows)]
         if self.definition.collapse:
             _, first = np.unique(self.table["thread"][rows], return_index=True)
             rows = rows[np.sort(first)]
@@ -92,7 +93,10 @@ class ResultList:
 
     def locate(self, rows: Rows) -> Rows:
         """Return for each row the number of listed rows that sort before it."""
-        order, wanted = self.order, self.keys.get(rows)
+        order = self.order
+        if not len(order):
+            return np.zeros(len(rows), np.intp)
+        wanted = self.keys.get(rows)
         if len(order) <= SHORT_LIST_ROWS + 16 * len(rows):
             return np.searchsorted(self.keys.get(order), wanted)
         positions = np.zeros(len(rows), np.intp)

@@ -13,6 +13,8 @@ from collections.abc import Callable, Iterable
 from contextlib import suppress
 from functools import partial
 
+import numpy as np
+
 from mailraft.node.common.background import BackgroundTask, OnFailure
 from mailraft.node.common.interfaces import GroupId
 from mailraft.node.common.throttle import Throttle
@@ -20,9 +22,12 @@ from mailraft.node.mailstore.accounts.account_change import account_key_prefix
 from mailraft.node.mailstore.queries import queries
 from mailraft.node.query_index import cache
 from mailraft.node.query_index.account_index import AccountIndex
-from mailraft.node.query_index.steps import run_in_thread
-from mailraft.node.query_index.table_files import TableFiles
+from mailraft.node.query_index.eraser import TableEraser
+from mailraft.node.query_index.sort_keys import SortField
+from mailraft.node.query_index.steps import Steps, run_in_thread
+from mailraft.node.query_index.table_files import TableFiles, TableHeader
 from mailraft.node.replica.shard import Replica
+from mailraft.node.search_index.history import PinnedAccount
 from mailraft.wire import errors
 
 log = logging.getLogger(__name__)
@@ -36,6 +41,8 @@ SLICE_S = 0.003
 # A file is replaced when it lacks this many messages or changes, or any change and is this old.
 BEHIND_MAX, AGE_MAX_S = 10_000, 86_400.0
 RESCAN_S = 3_600.0  # The files of an idle shard grow old too, and may describe deleted mail.
+# Every file has these keys. It also has any others that are in memory when it is written.
+SAVED_FIELDS = (SortField("subject"), SortField("from"))
 _SCANNED_ACCOUNTS = 100
 
 
@@ -50,6 +57,7 @@ class TableSaver:
         is_disk_full: Callable[[], bool],
         throttle: Throttle,
     ) -> None:
+        self.eraser = TableEraser(indexes, files, replicas, throttle)
         self._throttle = throttle
         self._cache, self._files = indexes, files
         self._replicas, self._is_disk_full = replicas, is_disk_full
@@ -86,11 +94,13 @@ class TableSaver:
             scanned[replica.group] = applied_index, prefixes
         if scanned != self._scanned or not scanned:
             kept = [prefix for _, prefixes in scanned.values() for prefix in prefixes]
-            await run_in_thread(partial(self._files.delete_others, kept))
+            async with self.eraser.lock_files():
+                await run_in_thread(partial(self._files.delete_others, kept))
         self._scanned = scanned
 
     async def _save_if_due(self, replica: Replica, prefix: bytes) -> None:
-        saved, saved_s = await run_in_thread(partial(self._files.read_progress, prefix))
+        header, saved_s = await run_in_thread(partial(self._files.read_header, prefix))
+        saved = header.progress
         account = (
             None if replica.stopped else self._cache.read_account(replica, replica.view, prefix)
         )
@@ -99,7 +109,7 @@ class TableSaver:
         record = account.record
         behind = max(record.modseq - saved.modseq, record.next_message - saved.scanned_end)
         allowed = BEHIND_MAX if abs(time.time() - saved_s) < AGE_MAX_S else 1
-        if account.continues(saved) and behind < allowed:
+        if header.has_text and account.continues(saved) and behind < allowed:
             await asyncio.sleep(SLICE_S)
             return
         was_cached = prefix in self._cache
@@ -124,7 +134,7 @@ class TableSaver:
             if account is None:
                 return None
             busy_s = until_s = 0.0
-            work = self._cache.update(index, account, lambda: time.monotonic() > until_s)
+            work = self._update(index, account, lambda: time.monotonic() > until_s)
             try:
                 while True:
                     start_cpu_s, until_s = time.thread_time(), time.monotonic() + SLICE_S
@@ -137,8 +147,21 @@ class TableSaver:
             finally:  # A pinned view would keep the store from closing.
                 work.close()
                 del account
-            await run_in_thread(partial(self._files.save, prefix, index.table, index.progress))
-            return None
+            header = TableHeader(index.progress, replica.group, prefix)
+            table = await run_in_thread(index.table.copy_without_expunged)
+        # The index is unlocked first, so that no query waits for the eraser or the disk.
+        async with self.eraser.lock_files(prefix):
+            await run_in_thread(partial(self._files.save, header, table))
+        return None
+
+    def _update(
+        self, index: AccountIndex, account: PinnedAccount, should_pause: Callable[[], bool]
+    ) -> Steps[bool]:
+        """Read the next rows or sort keys, and return whether the table is complete."""
+        if not (yield from self._cache.update(index, account, should_pause)):
+            return False
+        rows = np.arange(len(index.table))
+        return (yield from index.complete_keys(account, SAVED_FIELDS, rows, should_pause))
 
 
 async def _find_large_accounts(replica: Replica, throttle: Throttle) -> list[bytes]:

@@ -1,61 +1,61 @@
-"""Computes the sort keys of the rows of a list, in the orders of mailstore/queries/search.py."""
+"""Sorts the rows of a table, for QueryMessages, SearchMessages and IMAP SORT.
+
+An order is a sequence of fields, each of which gives a row an integer. The orders of the API agree
+with the positions that mailstore/queries/search.py puts into page tokens.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from typing import Any, Protocol
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, NamedTuple
 
 import numpy as np
 
 from mailraft.node.mailstore.queries import search
 from mailraft.node.mailstore.queries.filters import SearchCandidate
-from mailraft.node.query_index.table import NO_DATE, Column, Mask, QueryTable, Rows, grow
+from mailraft.node.query_index.arrays import Column, Mask, Rows, grow
+from mailraft.node.query_index.table import NO_DATE, QueryTable
+from mailraft.v1 import message_pb2
+from mailraft.wire import imap_sort
 
-_COLUMNS = {
-    search.SortProperty.RECEIVED: "received",
-    search.SortProperty.SENT: "sent",
-    search.SortProperty.SIZE: "size",
-    search.SortProperty.UID: "uid",
+# The fields of the API have names in lower case, and those of IMAP have the names of its criteria.
+_TEXT_KEYS: Mapping[str, Callable[[message_pb2.Envelope], bytes]] = {
+    **{each.name.lower(): make_key for each, make_key in search.TEXT_KEYS.items()},
+    **imap_sort.TEXT_KEYS,
 }
+_TIMES_IN_SECONDS = {"ARRIVAL": "received", "DATE": "sent"}
 _SIGN = np.uint64(1 << 63)
 
 
-class RowKeys(Protocol):
-    """The keys of one order. They are unique, and change only through `prepare` and `store`."""
+class SortField(NamedTuple):
+    """One part of an order."""
 
-    @property
-    def size_bytes(self) -> int: ...
-
-    def prepare(self, rows: Rows) -> Mask:
-        """Update the keys of changed rows, and return which of them need their record for that."""
-
-    def extract(self, candidate: SearchCandidate) -> Any:
-        """Return the value that `store` needs from a message's record."""
-
-    def store(self, rows: Rows, values: Sequence[Any]) -> None:
-        """Complete the keys of prepared rows with the results of `extract`."""
-
-    def get(self, rows: Rows) -> Column:
-        """Return the keys of rows as byte strings."""
+    name: str
+    descending: bool = False
+    prefix_bytes: int = 0  # Only this much of a text is compared, or with 0, its entire key.
 
 
 def create_keys(table: QueryTable, sort: Sequence[search.SortKey], mailbox: int) -> RowKeys:
-    if all(each in _COLUMNS for each, _ in sort):
-        return _NumberKeys(table, sort, mailbox)
-    return _TextKeys(table, sort, mailbox)
+    """Return the keys of an order of the API, which are unique."""
+    prefix_bytes = search.SORT_TEXT_MAX_BYTES // len(sort) if len(sort) > 1 else 0
+    fields = [SortField(each.name.lower(), descending, prefix_bytes) for each, descending in sort]
+    if len(fields) == 1 and fields[0].name == "received":
+        fields.append(SortField("uid" if mailbox else "number", fields[0].descending))
+    else:
+        fields.append(SortField("number"))
+    return RowKeys(table, fields, mailbox)
 
 
-class _NumberKeys:
-    """The keys of an order by times, sizes and UIDs, which are computed from the table."""
+class RowKeys:
+    """The keys of one order. Two rows change their order only through `prepare` and `store`."""
 
-    def __init__(self, table: QueryTable, sort: Sequence[search.SortKey], mailbox: int) -> None:
-        self._table, self._mailbox = table, mailbox
-        self._parts = [(_COLUMNS[each], descending) for each, descending in sort]
-        if len(sort) == 1 and sort[0][0] is search.SortProperty.RECEIVED:
-            self._parts.append(("uid" if mailbox else "number", sort[0][1]))
-        else:
-            self._parts.append(("number", False))
-        self._needs_uids = any(name == "uid" for name, _ in self._parts)
+    def __init__(self, table: QueryTable, fields: Sequence[SortField], mailbox: int = 0) -> None:
+        self._table = table
+        self._fields = fields
+        self._mailbox = mailbox
+        names = {each.name for each in fields}
+        self._texts = sorted(names.intersection(_TEXT_KEYS))
+        self._needs_uids = "uid" in names
         # A row that has left the mailbox is found in the list by the UID that it had there.
         self._uids: Column = np.zeros(0, np.uint32)
 
@@ -64,59 +64,62 @@ class _NumberKeys:
         return self._uids.nbytes
 
     def prepare(self, rows: Rows) -> Mask:
-        if not self._needs_uids:
-            return np.zeros(len(rows), bool)
-        self._uids = grow(self._uids, len(self._table))
-        self._uids[rows] = self._table.get_uids(rows, self._mailbox)
-        return ~self._uids[rows].astype(bool)
-
-    def extract(self, candidate: SearchCandidate) -> int:
-        memberships = candidate.record.memberships
-        return next((each.uid for each in memberships if each.mailbox == self._mailbox), 0)
-
-    def store(self, rows: Rows, values: Sequence[int]) -> None:
+        """Update the keys of changed rows, and return which of them need their record for that."""
+        needs_record = np.zeros(len(rows), bool)
+        for name in self._texts:
+            needs_record |= self._table.open_text(name).is_missing(rows)
         if self._needs_uids:
-            self._uids[rows] = values
+            self._uids = grow(self._uids, len(self._table))
+            self._uids[rows] = self._table.get_uids(rows, self._mailbox)
+            needs_record |= self._uids[rows] == 0
+        return needs_record
+
+    def extract(self, candidate: SearchCandidate) -> tuple[Any, ...]:
+        """Return the values that `store` needs from a message's record."""
+        texts = [_TEXT_KEYS[name](candidate.derived.envelope) for name in self._texts]
+        memberships = candidate.record.memberships if self._needs_uids else ()
+        uid = next((each.uid for each in memberships if each.mailbox == self._mailbox), 0)
+        return *texts, uid
+
+    def store(self, rows: Rows, values: Sequence[tuple[Any, ...]]) -> None:
+        """Complete the keys of prepared rows with the results of `extract`."""
+        for position, name in enumerate(self._texts):
+            column = self._table.open_text(name)
+            # Other lists find a row by the key that it has, even if a new parser gives another.
+            missing = np.flatnonzero(column.is_missing(rows))
+            column.store(rows[missing], [values[each][position] for each in missing.tolist()])
+        if self._needs_uids:
+            self._uids[rows] = [each[-1] for each in values]
+
+    def argsort(self, rows: Rows, given: Mapping[str, Column] | None = None) -> Rows:
+        """Return the permutation that sorts rows, and that keeps the order of ties.
+
+        `given` has the values of the rows for fields that the table lacks.
+        """
+        permutation: Rows = np.lexsort(self._read_fields(rows, given or {})[::-1])
+        return permutation
 
     def get(self, rows: Rows) -> Column:
-        keys = np.empty((len(rows), len(self._parts)), ">u8")
-        for position, (name, descending) in enumerate(self._parts):
-            values = (self._uids if name == "uid" else self._table[name])[rows]
-            if name == "sent":
-                values = np.where(values == NO_DATE, self._table["received"][rows], values)
-            keys[:, position] = values.astype(np.uint64) ^ (~_SIGN if descending else _SIGN)
-        return keys.view(f"S{8 * len(self._parts)}")[:, 0]
+        """Return the keys of rows as byte strings, which are valid until the table changes."""
+        keys = np.empty((len(rows), len(self._fields)), ">u8")
+        for position, values in enumerate(self._read_fields(rows, {})):
+            keys[:, position] = values.astype(np.uint64) ^ _SIGN
+        return keys.view(f"S{8 * len(self._fields)}")[:, 0]
 
+    def _read_fields(self, rows: Rows, given: Mapping[str, Column]) -> list[Column]:
+        columns = []
+        for field in self._fields:
+            values = given[field.name] if field.name in given else self._read_field(rows, field)
+            columns.append(~values if field.descending else values)
+        return columns
 
-class _TextKeys:
-    """The keys of an order that includes text, which are stored for the rows that have matched."""
-
-    def __init__(self, table: QueryTable, sort: Sequence[search.SortKey], mailbox: int) -> None:
-        self._table, self._make_key = table, search.make_sort_key_function(sort, mailbox)
-        self._slots: Column = np.zeros(0, np.uint32)  # The position of each row's key, or 0.
-        self._keys: Column = np.zeros(1, "S1")
-        self._count = 1
-
-    @property
-    def size_bytes(self) -> int:
-        return self._slots.nbytes + self._keys.nbytes
-
-    def prepare(self, rows: Rows) -> Mask:
-        self._slots = grow(self._slots, len(self._table))
-        return np.ones(len(rows), bool)
-
-    def extract(self, candidate: SearchCandidate) -> bytes:
-        return self._make_key(candidate)
-
-    def store(self, rows: Rows, values: Sequence[bytes]) -> None:
-        keys, new = np.array(values, np.bytes_), rows[self._slots[rows] == 0]
-        self._slots[new] = np.arange(self._count, self._count + len(new))
-        self._count += len(new)
-        if keys.itemsize > self._keys.itemsize:
-            self._keys = self._keys.astype(keys.dtype)
-        self._keys = grow(self._keys, self._count)
-        self._keys[self._slots[rows]] = keys
-
-    def get(self, rows: Rows) -> Column:
-        keys: Column = self._keys[self._slots[rows]]
-        return keys
+    def _read_field(self, rows: Rows, field: SortField) -> Column:
+        name = field.name
+        if name in _TEXT_KEYS:
+            return self._table.open_text(name).rank(rows, field.prefix_bytes)
+        if name in _TIMES_IN_SECONDS:
+            return self._read_field(rows, SortField(_TIMES_IN_SECONDS[name])) // 1000
+        values: Column = (self._uids if name == "uid" else self._table[name])[rows]
+        if name == "sent":
+            return np.where(values == NO_DATE, self._table["received"][rows], values)
+        return values

@@ -3,19 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Sequence
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import numpy as np
 import xxhash
-from numpy.typing import DTypeLike, NDArray
+from numpy.typing import DTypeLike
 
 from mailraft.internal.v1 import record_pb2
 from mailraft.node.mailstore import rules
+from mailraft.node.query_index.arrays import Column, Mask, Rows, expand_ranges, grow
+from mailraft.node.query_index.text_column import TextColumn
 from mailraft.v1 import message_pb2
-
-Rows = NDArray[np.integer[Any]]  # Positions in the table.
-Mask = NDArray[np.bool_]
-Column = NDArray[Any]
 
 NO_DATE = -(1 << 63)
 NUMBER_MAX = (1 << 63) - 1
@@ -70,22 +68,6 @@ def find_sender(derived: message_pb2.Derived) -> message_pb2.Address | None:
     return None
 
 
-def grow(column: Column, length: int) -> Column:
-    """Return an array with the items of `column`, padded with zeros to at least `length` items."""
-    if length <= len(column):
-        return column
-    grown = np.zeros(length + length // 8, column.dtype)
-    grown[: len(column)] = column
-    return grown
-
-
-def expand_ranges(starts: Column, lengths: Column) -> Rows:
-    """Return the integers of several ranges, one range after another."""
-    offsets = np.repeat(starts - (np.cumsum(lengths) - lengths), lengths)
-    integers: Rows = offsets + np.arange(len(offsets))
-    return integers
-
-
 class QueryTable:
     """The messages of one account. An expunged message keeps its row, with the empty label 0."""
 
@@ -95,6 +77,7 @@ class QueryTable:
 
     def __init__(self, rows: Column | None = None, labels: Iterable[MessageLabel] = ()) -> None:
         self.layout = 0  # This is raised whenever rows change their positions.
+        self.texts: dict[str, TextColumn] = {}  # The keys of the orders by text, by their field.
         self._replace_rows(np.zeros(0, ROW) if rows is None else rows)
         self._replace_labels(labels)
 
@@ -106,18 +89,32 @@ class QueryTable:
 
     @property
     def size_bytes(self) -> int:
-        return self._buffer.nbytes + self._by_thread.nbytes + self._label_bytes
+        text_bytes = sum(each.size_bytes for each in self.texts.values())
+        return self._buffer.nbytes + self._by_thread.nbytes + self._label_bytes + text_bytes
+
+    def open_text(self, name: str) -> TextColumn:
+        """Return a text column with an item for each row, and create it if necessary."""
+        if name not in self.texts:
+            self.texts[name] = TextColumn()
+        column = self.texts[name]
+        column.codes = grow(column.codes, len(self))
+        return column
 
     # ---- Reading ---------------------------------------------------------------------------------
 
+    def locate(self, numbers: Column) -> tuple[Rows, Mask]:
+        """Return the row at which each message number belongs, and whether it is there."""
+        rows = np.searchsorted(self["number"], numbers)
+        return rows, np.searchsorted(self["number"], numbers, "right") > rows
+
     def find_rows(self, numbers: Sequence[int] | Column) -> Rows:
         """Return the rows of those of the message numbers that are in the table."""
-        rows, is_found = self._locate(np.asarray(numbers, np.int64))
+        rows, is_found = self.locate(np.asarray(numbers, np.int64))
         return rows[is_found]
 
     def find_previous_threads(self, entries: Column) -> Column:
         """Return the threads that messages leave when their new values are stored."""
-        rows, is_found = self._locate(entries["number"])
+        rows, is_found = self.locate(entries["number"])
         stored = self["thread"][rows[is_found]]
         return np.unique(stored[stored != entries["thread"][is_found]])
 
@@ -190,7 +187,7 @@ class QueryTable:
 
     def store(self, entries: Column) -> Rows:
         """Add or update messages, which are sorted by number, and return their rows."""
-        rows, is_found = self._locate(entries["number"])
+        rows, is_found = self.locate(entries["number"])
         if len(self.find_previous_threads(entries)):
             self._by_thread = np.zeros(0, np.intp)
         # The other columns must not change, because a list finds its rows by their values.
@@ -198,6 +195,8 @@ class QueryTable:
             self[name][rows[is_found]] = entries[name][is_found]
         added, positions, count = entries[~is_found], rows[~is_found], len(self)
         if len(added) and positions[0] < count:  # A message without a row was undeleted.
+            for column in map(self.open_text, self.texts):
+                column.codes = np.insert(column.codes, positions, 0)
             self._replace_rows(np.insert(self.rows, positions, added))
         elif len(added):
             self._buffer = grow(self._buffer, count + len(added))
@@ -220,24 +219,26 @@ class QueryTable:
         """Drop the unused rows and labels if they outnumber the `messages` of the account."""
         limit = 2 * messages + GARBAGE_MIN
         if len(self) > limit:
+            self.texts = self._copy_live_texts()
             self._replace_rows(self.rows[self["label"] != 0])
         if len(self.labels) > limit:
             self._drop_unused_labels()
 
     def copy_without_expunged(self) -> QueryTable:
-        """Return a table that has neither the rows nor the keywords of expunged messages."""
+        """Return a table that has no rows, keywords or text of expunged messages."""
         table = QueryTable(self.rows[self["label"] != 0], self.labels)
         table._drop_unused_labels()
+        table.texts = self._copy_live_texts()
         return table
+
+    def _copy_live_texts(self) -> dict[str, TextColumn]:
+        live = np.flatnonzero(self["label"])
+        return {name: self.open_text(name).select(live) for name in self.texts}
 
     def _drop_unused_labels(self) -> None:
         used = np.union1d(self["label"], [0])
         self["label"][:] = np.searchsorted(used, self["label"])
         self._replace_labels([self.labels[each] for each in used.tolist()])
-
-    def _locate(self, numbers: Column) -> tuple[Rows, Mask]:
-        rows = np.searchsorted(self["number"], numbers)
-        return rows, np.searchsorted(self["number"], numbers, "right") > rows
 
     def _replace_rows(self, rows: Column) -> None:
         self.rows = self._buffer = rows

@@ -11,15 +11,8 @@ from contextlib import suppress
 
 import numpy as np
 
-from mailraft.node.query_index.table import (
-    NO_DATE,
-    NUMBER_MAX,
-    Column,
-    Mask,
-    MessageLabel,
-    QueryTable,
-    Rows,
-)
+from mailraft.node.query_index.arrays import Column, Mask, Rows
+from mailraft.node.query_index.table import NO_DATE, NUMBER_MAX, MessageLabel, QueryTable
 from mailraft.v1.search_pb2 import MessageFilter, TimeRange
 from mailraft.wire import tokens
 

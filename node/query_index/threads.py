@@ -9,7 +9,8 @@ from dataclasses import dataclass, field
 import numpy as np
 
 from mailraft.node.engine import keys
-from mailraft.node.query_index.table import Column, Mask, QueryTable, Rows, expand_ranges
+from mailraft.node.query_index.arrays import Column, Mask, Rows, expand_ranges
+from mailraft.node.query_index.table import QueryTable
 from mailraft.node.search_index.history import PinnedAccount
 from mailraft.v1 import common_pb2
 

@@ -33,6 +33,7 @@ from mailraft.node.services.reading.pages import PageCache
 from mailraft.node.services.reading.query import QueryHandler
 from mailraft.node.services.reading.query_runner import QueryRunner
 from mailraft.node.services.reading.search import SearchHandler
+from mailraft.node.services.reading.sort_uids import UidSortHandler
 from mailraft.node.services.reading.structure import StructureService
 from mailraft.node.services.reading.threads import ThreadHandler
 from mailraft.node.services.rights import handlers as rights
@@ -96,7 +97,7 @@ def create_services(
             WatchHandler(node, stopping),
             WatchShardHandler(stopping),
         ),
-        bind_service("QueryService", QueryHandler(steps, runner)),
+        bind_service("QueryService", QueryHandler(steps, runner), UidSortHandler(steps, runner)),
         bind_service("FeedService", FeedHandler(stopping)),
         bind_service("BlobService", blobs, structures, UploadHandler()),
         bind_service("DisplayService", display, DisplayThreadHandler(runner, display)),

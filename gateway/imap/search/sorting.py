@@ -1,22 +1,25 @@
-"""Orders messages by the criteria of SORT (RFC 5256 section 3, RFC 5957)."""
+"""Orders messages by the criteria of SORT (RFC 5256 section 3, RFC 5957).
+
+A node sorts them in its query index. The gateway reads and sorts the envelopes itself only if the
+node cannot, as before release 0.7.0.
+"""
 
 from __future__ import annotations
 
 import heapq
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from typing import Any, Final
 
-from mailraft.client import AsyncClient, MessageView
+from mailraft.client import AsyncClient, Consistency, MessageView, errors
 from mailraft.common.pacing import Pacer, iterate_paced
 from mailraft.gateway.imap.mailbox import tables
 from mailraft.gateway.imap.mailbox.selected import SelectedMailbox
 from mailraft.gateway.mailboxes import uids
 from mailraft.gateway.mailboxes.imap_errors import NoError
-from mailraft.mime.collation import collation_key
-from mailraft.mime.subjects import extract_base_subject
 from mailraft.v1 import message_pb2
+from mailraft.wire import imap_sort
 
-MESSAGES_MAX: Final = 100_000  # SORT and THREAD hold the keys of all messages in memory.
+MESSAGES_MAX: Final = imap_sort.UIDS_MAX  # THREAD holds the keys of all messages in memory.
 _RUN_LENGTH: Final = 2_000  # list.sort cannot yield, so it only gets short runs.
 
 
@@ -24,8 +27,7 @@ async def read_envelopes(
     client: AsyncClient, selected: SelectedMailbox, matches: uids.Ranges
 ) -> AsyncIterator[tuple[int, message_pb2.Message]]:
     """Yield the UID and envelope of each message that still exists, in UID order."""
-    if uids.count(matches) > MESSAGES_MAX:
-        raise NoError(f"SORT and THREAD are limited to {MESSAGES_MAX} messages", "LIMIT")
+    _check_count(matches)
     pacer = Pacer()
     async for message in selected.iter_messages(client, matches, MessageView.ENVELOPE):
         yield selected.get_membership(message).uid, message
@@ -39,15 +41,49 @@ async def sort_messages(
     descending: dict[str, bool] = {}
     for criterion in criteria:  # A repeated criterion cannot break a tie that it left before.
         descending.setdefault(criterion.removeprefix("-"), criterion.startswith("-"))
+    _check_count(matches)
+    sizes: dict[int, int] = {}
+    if "SIZE" in descending:
+        sizes = await tables.read_sizes(client, selected, matches)
+        wanted = sorted(sizes)
+    else:
+        wanted = list(uids.iter_numbers(matches))
+    if not wanted:
+        return []
+    try:
+        return await client.sort_uids(
+            selected.account,
+            selected.mailbox_id,
+            wanted,
+            list(descending.items()),
+            uid_validity=selected.uid_validity,
+            sizes_bytes=[sizes[uid] for uid in wanted] if sizes else (),
+            consistency=Consistency.SESSION,
+        )
+    except (errors.UnimplementedError, errors.OverloadedError, errors.DeadlineExceededError):
+        return await _sort_envelopes(client, selected, matches, descending, sizes)
+
+
+def _check_count(matches: uids.Ranges) -> None:
+    if uids.count(matches) > MESSAGES_MAX:
+        raise NoError(f"SORT and THREAD are limited to {MESSAGES_MAX} messages", "LIMIT")
+
+
+async def _sort_envelopes(
+    client: AsyncClient,
+    selected: SelectedMailbox,
+    matches: uids.Ranges,
+    descending: Mapping[str, bool],
+    sizes: dict[int, int],
+) -> list[int]:
     keys: dict[str, dict[int, Any]] = {name: {} for name in descending if name != "SIZE"}
     order: list[int] = []
     async for uid, message in read_envelopes(client, selected, matches):
-        order.append(uid)
+        if uid in sizes or "SIZE" not in descending:
+            order.append(uid)
         for name, column in keys.items():
-            column[uid] = _SORT_KEYS[name](message)
-    if "SIZE" in descending:
-        keys["SIZE"] = await tables.read_sizes(client, selected, matches)
-        order = [uid async for uid in iterate_paced(order) if uid in keys["SIZE"]]
+            column[uid] = _make_key(name, message)
+    keys["SIZE"] = sizes
     for name in reversed(descending):
         order = await sort_paced(order, keys[name].__getitem__, reverse=descending[name])
     return order
@@ -79,27 +115,9 @@ def get_sent_time_s(message: message_pb2.Message) -> int:
     return get_arrival_time_s(message)
 
 
-def _mailbox_key(addresses: Sequence[message_pb2.Address]) -> bytes:
-    return collation_key(addresses[0].mailbox) if addresses else b""
-
-
-def _display_key(addresses: Sequence[message_pb2.Address]) -> bytes:
-    """Return the DISPLAYFROM or DISPLAYTO sort key of an address list (RFC 5957 section 3)."""
-    if not addresses:
-        return b""
-    first = addresses[0]
-    return collation_key(first.name or "@".join(filter(None, (first.mailbox, first.host))))
-
-
-_SORT_KEYS: Final[dict[str, Callable[[message_pb2.Message], int | bytes]]] = {
-    "ARRIVAL": get_arrival_time_s,
-    "DATE": get_sent_time_s,
-    "SUBJECT": lambda message: collation_key(
-        extract_base_subject(message.derived.envelope.subject)[0]
-    ),
-    "FROM": lambda message: _mailbox_key(message.derived.envelope.from_addrs),
-    "TO": lambda message: _mailbox_key(message.derived.envelope.to_addrs),
-    "CC": lambda message: _mailbox_key(message.derived.envelope.cc_addrs),
-    "DISPLAYFROM": lambda message: _display_key(message.derived.envelope.from_addrs),
-    "DISPLAYTO": lambda message: _display_key(message.derived.envelope.to_addrs),
-}
+def _make_key(criterion: str, message: message_pb2.Message) -> int | bytes:
+    if criterion == "ARRIVAL":
+        return get_arrival_time_s(message)
+    if criterion == "DATE":
+        return get_sent_time_s(message)
+    return imap_sort.TEXT_KEYS[criterion](message.derived.envelope)

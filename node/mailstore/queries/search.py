@@ -1,16 +1,12 @@
 """Searches an account's messages page by page, with bounded work (RFC 8621 section 4.4).
 
-The requested sort order determines the strategy:
+An index scan serves a sort by received time, or by UID in one mailbox. It resumes where the
+previous page ended. A page ends when it is full, after EXAMINED_MAX messages, or when its time
+slice expires. Messages may be added and removed between pages, and each message that stays is
+returned exactly once. Any other order needs a full sort, which the query index does. This module
+defines only its keys, because they are the positions in page tokens.
 
-- An index scan serves a sort by received time, or by UID in one mailbox. It resumes where the
-  previous page ended. A page ends when it is full, after EXAMINED_MAX messages, or when its time
-  slice expires. Messages may be added and removed between pages, and each message that stays is
-  returned exactly once.
-- Any other order needs a full sort. Each page examines all messages in scope and returns the first
-  ones after the previous page, pausing whenever its time slice expires. A scope of more than
-  SORTED_MAX messages is left to the query index.
-
-If the search index can decide conditions on text, both strategies read only the records of possible
+If the search index can decide conditions on text, a scan reads only the records of possible
 matches (see search_rows.py). A page of a scan then pauses when its time slice expires, and it ends
 when it is full or has used up the time that the search index allows.
 
@@ -23,11 +19,8 @@ from __future__ import annotations
 
 import enum
 import struct
-from collections.abc import Callable, Generator, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from heapq import nsmallest
-from itertools import islice
-from operator import itemgetter
 from typing import Any, NamedTuple
 
 from mailraft.internal.v1 import record_pb2
@@ -39,17 +32,16 @@ from mailraft.node.mailstore import rules
 from mailraft.node.mailstore.queries import deleted_mailboxes, queries, search_rows, search_scans
 from mailraft.node.mailstore.queries.filters import (
     MessagePredicate,
-    ScanLimitError,
     SearchCandidate,
     unsupported_error,
 )
 from mailraft.node.mailstore.queries.text_conditions import Pause, TextIndex
 from mailraft.node.mailstore.queries.threads import ThreadCollapser, ThreadReader
+from mailraft.v1 import message_pb2
 from mailraft.wire.derived_text import format_address
 
 EXAMINED_MAX = 2_000  # The maximum number of messages that one page of an index scan examines.
 UIDS_MAX = 100_000  # A page that lists only UIDs ends once it has this many.
-SORTED_MAX = 10_000  # The maximum number of messages in the scope of a full sort.
 SORT_KEYS_MAX = 4
 # Text is sorted by a prefix of this length, because page tokens contain the sort key.
 SORT_TEXT_MAX_BYTES = 128
@@ -156,10 +148,8 @@ def search(view: View, query: SearchQuery, position: bytes = b"") -> SearchTask:
     An empty position gives the first page. Raises ScanLimitError if the page cannot be computed
     with bounded work, and ValueError for an invalid position.
     """
-    check_sort(query.sort, query.mailbox)
-    if _is_scanned(query.sort):
-        return _search_by_scan(view, query, position)
-    return _search_by_sort(view, query, position)
+    assert is_scanned(query.sort), "only the query index sorts"
+    return _search_by_scan(view, query, position)
 
 
 def check_sort(sort: Sequence[SortKey], mailbox: int) -> None:
@@ -176,7 +166,7 @@ class PositionFormat(NamedTuple):
 
 def get_position_format(query: SearchQuery, position: bytes) -> PositionFormat | None:
     """Return the positions of a search, or None if it uses the order of nodes before 0.4.0."""
-    if not _is_scanned(query.sort):
+    if not is_scanned(query.sort):
         make_key = make_sort_key_function(query.sort, query.mailbox)
         return PositionFormat(lambda record: make_key(SearchCandidate(record)), bytes)
     scan = _choose_scan(query, position)
@@ -185,7 +175,8 @@ def get_position_format(query: SearchQuery, position: bytes) -> PositionFormat |
     return PositionFormat(scan.make_cursor, scan.parse_cursor)
 
 
-def _is_scanned(sort: Sequence[SortKey]) -> bool:
+def is_scanned(sort: Sequence[SortKey]) -> bool:
+    """Return whether the store has an index in this order."""
     return len(sort) == 1 and sort[0][0] in (SortProperty.RECEIVED, SortProperty.UID)
 
 
@@ -209,12 +200,18 @@ def _search_by_scan(view: View, query: SearchQuery, position: bytes) -> SearchTa
     scan = _choose_scan(query, position)
     threads, index = query.threads, query.index
     page, last = SearchPage(), b""
-    collapse = _make_collapser(query, lambda each: scan.sort_key(each.record))
+    collapse = None
+    if query.collapse:
+        collapse = ThreadCollapser(
+            threads, query.mailbox, query.test, lambda each: scan.sort_key(each.record)
+        )
     uids_only = index is not None and query.uids_only and not query.collapse
     if index is None:
         batches = search_rows.split_rows(scan.rows(view, prefix, position))
     else:
-        selector = _make_selector(view, query, index)
+        selector = search_rows.RowSelector(
+            view, query.account_id, query.mailbox, index, threads.pause
+        )
         batches = selector.select_rows(scan, position, uids_only=uids_only)
     for batch in batches:
         if not isinstance(batch, search_rows.RowBatch):
@@ -284,161 +281,12 @@ def _examine(
             page.add(record, cursor, earlier, is_decided=matches is True)
 
 
-def _make_selector(view: View, query: SearchQuery, index: TextIndex) -> search_rows.RowSelector:
-    return search_rows.RowSelector(
-        view, query.account_id, query.mailbox, index, query.threads.pause
-    )
-
-
-def _make_collapser(
-    query: SearchQuery, sort_key: Callable[[SearchCandidate], Any]
-) -> ThreadCollapser | None:
-    if not query.collapse:
-        return None
-    return ThreadCollapser(query.threads, query.mailbox, query.test, sort_key)
-
-
 def _exceeds_thread_budget(threads: ThreadReader, thread: int) -> bool:
     """Return whether this page has read too many thread members to start another thread."""
     return threads.messages_read >= EXAMINED_MAX and thread not in threads
 
 
-# ---- Searching by full sort ----------------------------------------------------------------------
-
-
-def _search_by_sort(view: View, query: SearchQuery, position: bytes) -> SearchTask:
-    if len(query.sort) > SORT_KEYS_MAX:
-        raise unsupported_error(f"sorting by more than {SORT_KEYS_MAX} properties")
-    prefix, cleared = queries.get_read_scope(view, query.account_id)
-    _check_scope(view, query, cleared)
-    sort_key = make_sort_key_function(query.sort, query.mailbox)
-    collapse = _make_collapser(query, sort_key)
-    page = SearchPage()
-    rows: list[tuple[bytes, record_pb2.MessageRecord, _Records, bool]] = []
-    limit = query.count + query.texts  # The maximum number of results in a page.
-    if query.index is None:
-        scope = _scan_scope(view, prefix, query, cleared)
-    else:
-        scope = yield from _select_scope(view, prefix, query, query.index, cleared)
-    for records in scope:
-        for record in records:
-            page.examined += 1
-            yield from query.threads.pause()
-            candidate = SearchCandidate(record)
-            matches = yield from query.threads.evaluate(query.test, candidate)
-            if matches is False:
-                continue
-            key = sort_key(candidate)
-            if key <= position:
-                continue
-            earlier = (yield from collapse.find_earlier_candidates(candidate)) if collapse else []
-            if earlier is not None:
-                rows.append((key, record, earlier, matches is True))
-        if len(rows) > limit + search_scans.CHUNK_ROWS:
-            rows = nsmallest(limit, rows, key=itemgetter(0))
-    for key, record, earlier, is_decided in nsmallest(limit, rows, key=itemgetter(0)):
-        if page.is_full(query):
-            page.next_position = page.positions[-1]
-            break
-        page.add(record, key, earlier, is_decided=is_decided)
-    return page
-
-
-def _check_scope(
-    view: View, query: SearchQuery, cleared: deleted_mailboxes.ClearingMailboxes
-) -> None:
-    if query.mailbox:
-        total = queries.get_mailbox(view, query.account_id, query.mailbox).total_messages
-    elif not cleared:  # Otherwise the account's counter includes the messages of deleted mailboxes.
-        total = queries.get_account(view, query.account_id).used_messages
-    else:
-        total = sum(
-            each.total_messages
-            for each in search_scans.list_nonempty_mailboxes(view, query.account_id)
-        )
-    if total > SORTED_MAX:
-        raise ScanLimitError(f"sorting more than {SORTED_MAX} messages in this order")
-
-
-def _scan_scope(
-    view: View, prefix: bytes, query: SearchQuery, cleared: deleted_mailboxes.ClearingMailboxes
-) -> Iterator[list[record_pb2.MessageRecord]]:
-    """Return an iterator over chunks of the messages in a search's scope, each message once."""
-    if query.mailbox:
-        return _scan_mailboxes(view, prefix, [query.mailbox], cleared)
-    if cleared:  # Use the mailbox indexes, because deleted messages may far outnumber the others.
-        nonempty = [
-            each.mailbox for each in search_scans.list_nonempty_mailboxes(view, query.account_id)
-        ]
-        return _scan_mailboxes(view, prefix, nonempty, cleared)
-    return _scan_account(view, prefix)
-
-
-def _scan_mailboxes(
-    view: View,
-    prefix: bytes,
-    mailboxes: Sequence[int],
-    cleared: deleted_mailboxes.ClearingMailboxes,
-) -> Iterator[list[record_pb2.MessageRecord]]:
-    return _read_members(view, prefix, _list_members(view, prefix, mailboxes), mailboxes, cleared)
-
-
-def _select_scope(
-    view: View,
-    prefix: bytes,
-    query: SearchQuery,
-    index: TextIndex,
-    cleared: deleted_mailboxes.ClearingMailboxes,
-) -> Generator[Pause, None, Iterator[_Records]]:
-    """Return an iterator like that of `_scan_scope`, without the messages that cannot match."""
-    nonempty = search_scans.list_nonempty_mailboxes(view, query.account_id)
-    mailboxes = [query.mailbox] if query.mailbox else [each.mailbox for each in nonempty]
-    selector = _make_selector(view, query, index)
-    candidates = yield from selector.list_candidates()
-    if candidates is None:
-        listed = yield from selector.filter_numbers(_list_members(view, prefix, mailboxes))
-    else:
-        listed = [keys.U64.pack(each) for each in sorted(candidates)]
-    return _read_members(view, prefix, listed, mailboxes, cleared)
-
-
-def _list_members(view: View, prefix: bytes, mailboxes: Sequence[int]) -> list[bytes]:
-    # The indexes are read in one go, so a message that moves between two mailboxes while the search
-    # pauses is not missed.
-    return list(
-        dict.fromkeys(
-            message
-            for each in mailboxes
-            for _, message in view.scan(
-                keys.uid_mailbox(prefix, each), keys.prefix_end(keys.uid_mailbox(prefix, each))
-            )
-        )
-    )
-
-
-def _read_members(
-    view: View,
-    prefix: bytes,
-    listed: Sequence[bytes],
-    mailboxes: Sequence[int],
-    cleared: deleted_mailboxes.ClearingMailboxes,
-) -> Iterator[_Records]:
-    for offset in range(0, len(listed), search_scans.CHUNK_ROWS):
-        chunk = listed[offset : offset + search_scans.CHUNK_ROWS]
-        records = []
-        for stored in view.get_many(keys.message_records(prefix, chunk)):
-            record = deleted_mailboxes.decode_visible_message(stored, cleared) if stored else None
-            if record and any(each.mailbox in mailboxes for each in record.memberships):
-                records.append(record)
-        yield records
-
-
-def _scan_account(view: View, prefix: bytes) -> Iterator[list[record_pb2.MessageRecord]]:
-    start = keys.message_record(prefix)
-    end = keys.prefix_end(start[:-8])
-    while chunk := list(islice(view.scan(start, end), search_scans.CHUNK_ROWS)):
-        yield [record_pb2.MessageRecord.FromString(stored) for _, stored in chunk]
-        start = chunk[-1][0] + b"\0"
+# ---- The keys of a full sort ---------------------------------------------------------------------
 
 
 def make_sort_key_function(
@@ -456,7 +304,7 @@ def make_sort_key_function(
             if isinstance(value, int):
                 part = _NUMBER.pack(max(0, min(value + _BIAS, (1 << 64) - 1)))
             else:
-                part = value.replace("\0", "").encode("utf-8", "replace")[:text_max_bytes] + b"\0"
+                part = value[:text_max_bytes] + b"\0"
             parts.append(part.translate(_INVERTED) if descending else part)
         return b"".join(parts) + _NUMBER.pack(candidate.record.message)
 
@@ -465,7 +313,7 @@ def make_sort_key_function(
 
 def _get_sort_value(
     candidate: SearchCandidate, sort_property: SortProperty, mailbox: int
-) -> int | str:
+) -> int | bytes:
     record = candidate.record
     match sort_property:
         case SortProperty.RECEIVED:
@@ -477,15 +325,26 @@ def _get_sort_value(
             return record.size_bytes
         case SortProperty.UID:
             return next(each.uid for each in record.memberships if each.mailbox == mailbox)
-        case SortProperty.SUBJECT:
-            return base_subject(candidate.derived.envelope.subject)
         case _:
-            envelope = candidate.derived.envelope
-            addresses = (
-                envelope.from_addrs if sort_property is SortProperty.FROM else envelope.to_addrs
-            )
-            first = next(iter(addresses), None)
-            return "" if first is None else casefold_key(first.name or format_address(first))
+            return TEXT_KEYS[sort_property](candidate.derived.envelope)
+
+
+def _encode_text(text: str) -> bytes:
+    return text.replace("\0", "").encode("utf-8", "replace")[:SORT_TEXT_MAX_BYTES]
+
+
+def _make_address_key(addresses: Sequence[message_pb2.Address]) -> bytes:
+    if not addresses:
+        return b""
+    first = addresses[0]
+    return _encode_text(casefold_key(first.name or format_address(first)))
+
+
+TEXT_KEYS: Mapping[SortProperty, Callable[[message_pb2.Envelope], bytes]] = {
+    SortProperty.SUBJECT: lambda envelope: _encode_text(base_subject(envelope.subject)),
+    SortProperty.FROM: lambda envelope: _make_address_key(envelope.from_addrs),
+    SortProperty.TO: lambda envelope: _make_address_key(envelope.to_addrs),
+}
 
 
 def base_subject(subject: str) -> str:

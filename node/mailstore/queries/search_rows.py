@@ -8,7 +8,7 @@ without an index.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Generator, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterator
 from dataclasses import dataclass, field
 from itertools import islice
 
@@ -89,18 +89,6 @@ class RowSelector:
             min(CHUNKS_MAX, self._scope_messages // CHUNK_COST),
             min(CANDIDATES_MAX, self._scope_messages // RECORD_COST),
         )
-
-    def filter_numbers(self, targets: Sequence[bytes]) -> Generator[Pause, None, list[bytes]]:
-        """Return those of the encoded message numbers that may match, however long that takes."""
-        kept: list[bytes] = []
-        for offset in range(0, len(targets), BATCH_ROWS_MIN):
-            batch = targets[offset : offset + BATCH_ROWS_MIN]
-            numbers = set(map(int.from_bytes, batch))
-            yield from self._index.decide(numbers)
-            _, possible = self._index.filter.select(numbers)
-            kept += [each for each in batch if int.from_bytes(each) in possible]
-            yield from self._pause()
-        return kept
 
     def _order_candidates(self, scan: IndexScan, position: bytes, numbers: list[int]) -> RowBatches:
         after = scan.parse_cursor(position) if position else None

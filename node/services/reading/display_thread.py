@@ -8,8 +8,9 @@ from functools import partial
 from typing import NamedTuple
 
 from mailraft.node.mailstore.queries import queries
+from mailraft.node.query_index.arrays import Rows
 from mailraft.node.query_index.steps import Steps
-from mailraft.node.query_index.table import QueryTable, Rows
+from mailraft.node.query_index.table import QueryTable
 from mailraft.node.query_index.threads import find_trash
 from mailraft.node.services import convert, read_levels, stale_routes, validate
 from mailraft.node.services.base import HandlerCall, ResponseBudget, to_error

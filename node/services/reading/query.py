@@ -14,10 +14,11 @@ from mailraft.node.mailstore.queries import queries
 from mailraft.node.mailstore.queries.search import check_sort
 from mailraft.node.mailstore.queries.threads import ThreadReader
 from mailraft.node.query_index import list_changes, threads
+from mailraft.node.query_index.arrays import Rows
 from mailraft.node.query_index.partial_index import PartialIndex
 from mailraft.node.query_index.result_list import ListDefinition, ResultList
 from mailraft.node.query_index.steps import Steps
-from mailraft.node.query_index.table import Rows, find_sender
+from mailraft.node.query_index.table import find_sender
 from mailraft.node.query_index.table_filter import parse_numbers
 from mailraft.node.services import convert, read_levels, validate
 from mailraft.node.services.base import HandlerCall, ResponseBudget

@@ -7,6 +7,7 @@ is kept between turns, so a long build neither blocks the account's other lists 
 from __future__ import annotations
 
 import asyncio
+import math
 import time
 from collections.abc import Callable, Sequence
 from contextlib import closing
@@ -16,7 +17,6 @@ from functools import partial
 from typing import Any, TypeVar
 
 from mailraft.internal.v1 import record_pb2
-from mailraft.node.engine import keys
 from mailraft.node.mailstore.accounts.account_change import (
     account_key_prefix,
     account_not_found_error,
@@ -26,12 +26,12 @@ from mailraft.node.mailstore.queries.deleted_mailboxes import decode_visible_mes
 from mailraft.node.mailstore.queries.text_conditions import TextFilter, TextVerdicts
 from mailraft.node.mailstore.splits import ownership
 from mailraft.node.query_index import table_filter, threads
-from mailraft.node.query_index.account_index import AccountIndex
+from mailraft.node.query_index.account_index import AccountIndex, read_stored_records
+from mailraft.node.query_index.arrays import Rows
 from mailraft.node.query_index.cache import QueryCache
 from mailraft.node.query_index.partial_index import PartialIndex
 from mailraft.node.query_index.result_list import ListDefinition, ResultList
 from mailraft.node.query_index.steps import Steps, wait_for
-from mailraft.node.query_index.table import Rows
 from mailraft.node.search_index.history import PinnedAccount
 from mailraft.node.search_index.manager import SearchIndex
 from mailraft.node.services import convert
@@ -47,10 +47,12 @@ from mailraft.wire.deadlines import RESUME_AT_KEY
 # A turn decides at most this many rows from their records, and ends after this time.
 TURN_ROWS, TURN_S = 16_384, 0.2
 _CHUNK_ROWS = 128
-# Scanning this many consecutive records is faster than looking up one of them.
-_SCANNED_ROWS_PER_LOOKUP = 3
 
 _Result = TypeVar("_Result")
+
+
+class ListIncompleteError(Exception):
+    """A list is still being built. The next call continues the work."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,16 +68,10 @@ class QueryTurn:
 
     def read_records(self, numbers: Sequence[int]) -> list[record_pb2.MessageRecord]:
         """Return the records of messages that are in the index, given in ascending order."""
-        if numbers and numbers[-1] - numbers[0] < _SCANNED_ROWS_PER_LOOKUP * (len(numbers) - 1):
-            prefix, cleared = queries.get_read_scope(
-                self.view, self.account_id, self.account.record
-            )
-            wanted = keys.message_records(prefix, map(keys.U64.pack, numbers))
-            stored = dict(self.view.scan(wanted[0], wanted[-1] + b"\0"))
-            decoded = (decode_visible_message(stored[each], cleared) for each in wanted)
-            records = [each for each in decoded if each is not None]
-        else:
-            records, _ = queries.get_messages(self.view, self.account_id, numbers)
+        prefix, cleared = queries.get_read_scope(self.view, self.account_id, self.account.record)
+        stored = read_stored_records(self.view, prefix, numbers)
+        decoded = (decode_visible_message(each, cleared) for each in stored)
+        records = [each for each in decoded if each is not None]
         assert len(records) == len(numbers), "the query index lists a missing message"
         if isinstance(self.index, PartialIndex):
             self.index.restrict(records)
@@ -97,8 +93,12 @@ class QueryRunner:
         definition: ListDefinition,
         read: Callable[[QueryTurn, ResultList], Steps[_Result]],
         call: HandlerCall,
+        until_s: float = math.inf,
     ) -> _Result:
-        """Call `read` with a list that is at least as recent as `snapshot`."""
+        """Call `read` with a list that is at least as recent as `snapshot`.
+
+        Raises ListIncompleteError if records remain to be read at the time `until_s`.
+        """
 
         def refresh_and_read(turn: QueryTurn) -> Steps[_Result | None]:
             results = yield from turn.index.open_list(turn.account, definition)
@@ -109,7 +109,15 @@ class QueryRunner:
                     yield from turn.index.compute(results.refresh)
             return (yield from read(turn, results)) if results.is_current else None
 
-        return await self.read_table(account_id, snapshot, refresh_and_read, call, definition)
+        return await self.read_table(
+            account_id,
+            snapshot,
+            refresh_and_read,
+            call,
+            definition,
+            is_self_contained=snapshot.delegate is not None and _is_self_contained(definition),
+            until_s=until_s,
+        )
 
     async def read_table(
         self,
@@ -118,8 +126,14 @@ class QueryRunner:
         read: Callable[[QueryTurn], Steps[_Result | None]],
         call: HandlerCall,
         definition: ListDefinition | None = None,
+        *,
+        is_self_contained: bool = False,
+        until_s: float = math.inf,
     ) -> _Result:
-        """Call `read` in each turn in which the table is up to date, until it returns a result."""
+        """Call `read` in each turn in which the table is up to date, until it returns a result.
+
+        With `is_self_contained`, the result must depend only on mailboxes that the caller may read.
+        """
 
         def update_and_read(turn: QueryTurn) -> Steps[_Result | None]:
             is_current = yield from self.cache.update(turn.index, turn.account, turn.should_pause)
@@ -127,7 +141,7 @@ class QueryRunner:
 
         prefix, messages = account_key_prefix(account_id), snapshot.account.used_messages
         mailboxes = _list_readable(snapshot)
-        if mailboxes is not None and definition is not None and _is_self_contained(definition):
+        if is_self_contained:
             mailboxes = None  # The account's own index is faster to load, because it has a file.
         try:
             with self.cache.use(prefix, messages, definition, mailboxes) as index:
@@ -140,6 +154,8 @@ class QueryRunner:
                                     result = await self._scheduler.run(work, view, call)
                         if result is not None:
                             return result
+                        if call.node.now_s() >= until_s:
+                            raise ListIncompleteError
                         await asyncio.sleep(0)
                         await self._scheduler.wait_for_slice(call)
         except (TimeoutError, errors.DeadlineExceededError):

@@ -5,8 +5,8 @@ The work of each page is bounded (see mailstore/queries/search.py) and runs in s
 lacks, the message is read afterwards, one at a time, up to limits on messages, bytes and time. The
 next page continues after the last message examined.
 
-A page that would exceed those bounds, because a mailbox is too large to sort or a thread is too
-long, is taken from the query index. The page tokens are the same either way.
+A page in an order that the store does not have, or one that meets too long a thread, is taken from
+the query index. The page tokens are the same either way.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ from mailraft.node.search_index.manager import SearchIndex
 from mailraft.node.services import convert, read_levels, validate
 from mailraft.node.services.base import HandlerCall, ResponseBudget
 from mailraft.node.services.reading import snippets
-from mailraft.node.services.reading.query_runner import QueryRunner, QueryTurn
+from mailraft.node.services.reading.query_runner import ListIncompleteError, QueryRunner, QueryTurn
 from mailraft.node.services.reading.search_box import SearchExpander
 from mailraft.node.services.reading.text_matcher import TextMatcher
 from mailraft.node.services.time_slicing import PinnableView, ReadScheduler
@@ -122,16 +122,7 @@ class SearchHandler:
         validate.resolve_view(request.view)
         sort = parse_sort(request.sort)
         message_filter = request.filter if request.HasField("filter") else None
-        token_scope = (
-            "SearchMessages",
-            request.account_id,
-            request.mailbox_id,
-            b"".join(each.SerializeToString(deterministic=True) for each in request.sort).hex(),
-            message_filter.SerializeToString(deterministic=True).hex()
-            if message_filter is not None
-            else "",
-            *(("collapsed",) if request.collapse_threads else ()),
-        )
+        token_scope = _make_token_scope(request)
         position = (
             tokens.decode_page_token(request.page_token, token_scope) if request.page_token else b""
         )
@@ -161,35 +152,40 @@ class SearchHandler:
                 collapse=request.collapse_threads,
                 by_number=call.node.cluster.feature_level >= feature_levels.SEARCH_CURSORS,
                 uids=_find_required_uids(request),
-                index=await self._open_index(request, snapshot.replica, view, verdicts, call),
                 uids_only=request.uids_only,
             )
+            search.check_sort(sort, query.mailbox)
             positions = search.get_position_format(query, position)
             if positions is not None and not table_filter.needs_records(request.filter):
                 threads.members_max = THREAD_MEMBERS_MAX
+            page = None
+            if search.is_scanned(sort):
+                index = await self._open_index(request, snapshot.replica, view, verdicts, call)
+                query = replace(query, index=index)
+                try:
+                    page = await self._scan(request, snapshot, view, query, position, call)
+                except filters.ScanLimitError:
+                    if positions is None:
+                        raise
+        if page is None:
+            assert positions is not None
+            serialized = request.filter.SerializeToString(deterministic=True)
+            definition = ListDefinition(
+                query.mailbox, mailbox, serialized, tuple(sort), query.collapse
+            )
+            read = partial(_read_list_page, request, positions, position)
+            until_s = call.deadline_s - REPLY_RESERVE_S
             try:
-                page = await self._scan(request, snapshot, view, query, position, call)
-            except filters.ScanLimitError:
-                if positions is None:
-                    raise
-                view.close()
-                serialized = request.filter.SerializeToString(deterministic=True)
-                definition = ListDefinition(
-                    query.mailbox, mailbox, serialized, tuple(sort), query.collapse
-                )
-                read = partial(_read_list_page, request, positions, position)
                 page = await self._runner.read_list(
-                    request.account_id, snapshot, definition, read, call
+                    request.account_id, snapshot, definition, read, call, until_s
                 )
-        response, results, next_position = page
-        if request.include_snippets:
-            records = results.messages
-            count = await snippets.add_snippets(request, response, records, snapshot.replica, call)
-            if count < len(records):
-                next_position = results.positions[count - 1]
-        if next_position:
-            response.next_page_token = tokens.encode_page_token(token_scope, next_position)
-        return response
+            except ListIncompleteError:
+                # Callers continue after an empty page, but not after a missed deadline.
+                token = tokens.encode_page_token(token_scope, position)
+                return pb.SearchMessagesResponse(
+                    state=snapshot.state, served=snapshot.served, next_page_token=token
+                )
+        return await _finish_page(request, page, token_scope, snapshot.replica, call)
 
     async def _scan(
         self,
@@ -236,6 +232,36 @@ class SearchHandler:
         return await self._index.open_lookup(
             replica, view, request.account_id, text_filter, within_s
         )
+
+
+def _make_token_scope(request: pb.SearchMessagesRequest) -> tuple[str, ...]:
+    return (
+        "SearchMessages",
+        request.account_id,
+        request.mailbox_id,
+        b"".join(each.SerializeToString(deterministic=True) for each in request.sort).hex(),
+        request.filter.SerializeToString(deterministic=True).hex(),
+        *(("collapsed",) if request.collapse_threads else ()),
+    )
+
+
+async def _finish_page(
+    request: pb.SearchMessagesRequest,
+    page: _FilledPage,
+    token_scope: Sequence[str],
+    replica: Replica,
+    call: HandlerCall,
+) -> pb.SearchMessagesResponse:
+    """Return the response for a page, with its snippets and the token of the next page."""
+    response, results, next_position = page
+    if request.include_snippets:
+        records = results.messages
+        count = await snippets.add_snippets(request, response, records, replica, call)
+        if count < len(records):
+            next_position = results.positions[count - 1]
+    if next_position:
+        response.next_page_token = tokens.encode_page_token(token_scope, next_position)
+    return response
 
 
 def _read_list_page(

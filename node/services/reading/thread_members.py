@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import numpy as np
 
+from mailraft.node.query_index.arrays import Rows
 from mailraft.node.query_index.steps import Steps
-from mailraft.node.query_index.table import QueryTable, Rows
+from mailraft.node.query_index.table import QueryTable
 from mailraft.node.query_index.table_filter import parse_numbers
 from mailraft.node.query_index.threads import find_live_members, is_outside_trash
 from mailraft.node.services import validate

@@ -171,6 +171,7 @@ RULES: Mapping[str, Callable[[ReadScope, Any], None]] = {
     "SearchMessages": _check_search,
     "QueryMessages": _check_query,
     "ListQueryChanges": _check_query_changes,
+    "SortUids": lambda scope, request: scope.require_id(request.mailbox_id),
     "BatchGetThreads": _check_any_mailbox,
     "GetDisplayThread": _check_any_mailbox,
     "ListChanges": _check_changes,

@@ -21,9 +21,9 @@ from mailraft.internal.v1 import command_pb2
 from mailraft.node.mailstore.accounts.account_change import account_key_prefix
 from mailraft.node.mailstore.queries import queries
 from mailraft.node.mailstore.rights.delegate import Delegate
+from mailraft.node.query_index.arrays import Rows
 from mailraft.node.query_index.partial_index import PartialIndex
 from mailraft.node.query_index.steps import Steps
-from mailraft.node.query_index.table import Rows
 from mailraft.node.query_index.threads import find_role, find_trash
 from mailraft.node.services import convert, read_levels, stale_routes
 from mailraft.node.services.base import HandlerCall

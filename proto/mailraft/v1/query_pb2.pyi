@@ -368,3 +368,106 @@ class ListQueryChangesResponse(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___ListQueryChangesResponse: _TypeAlias = ListQueryChangesResponse  # noqa: Y015
+
+@_typing.final
+class SortCriterion(_message.Message):
+    """A sort criterion of IMAP SORT."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    KEY_FIELD_NUMBER: _builtins.int
+    REVERSE_FIELD_NUMBER: _builtins.int
+    key: _builtins.str
+    """ARRIVAL, CC, DATE, DISPLAYFROM, DISPLAYTO, FROM, SIZE, SUBJECT or TO."""
+    reverse: _builtins.bool
+    def __init__(
+        self,
+        *,
+        key: _builtins.str = ...,
+        reverse: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "reverse", b"reverse"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___SortCriterion: _TypeAlias = SortCriterion  # noqa: Y015
+
+@_typing.final
+class SortUidsRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ACCOUNT_ID_FIELD_NUMBER: _builtins.int
+    READ_OPTIONS_FIELD_NUMBER: _builtins.int
+    MAILBOX_ID_FIELD_NUMBER: _builtins.int
+    UID_VALIDITY_FIELD_NUMBER: _builtins.int
+    UIDS_FIELD_NUMBER: _builtins.int
+    CRITERIA_FIELD_NUMBER: _builtins.int
+    SIZES_BYTES_FIELD_NUMBER: _builtins.int
+    account_id: _builtins.str
+    mailbox_id: _builtins.str
+    uid_validity: _builtins.int
+    @_builtins.property
+    def read_options(self) -> _common_pb2.ReadOptions: ...
+    @_builtins.property
+    def uids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """At most 100,000 UIDs, in ascending order."""
+
+    @_builtins.property
+    def criteria(self) -> _containers.RepeatedCompositeFieldContainer[Global___SortCriterion]:
+        """1 to 9 criteria."""
+
+    @_builtins.property
+    def sizes_bytes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """With the key SIZE: the RFC822.SIZE of each UID. It exceeds the stored size if the caller
+        converts line endings.
+        """
+
+    def __init__(
+        self,
+        *,
+        account_id: _builtins.str = ...,
+        read_options: _common_pb2.ReadOptions | None = ...,
+        mailbox_id: _builtins.str = ...,
+        uid_validity: _builtins.int = ...,
+        uids: _abc.Iterable[_builtins.int] | None = ...,
+        criteria: _abc.Iterable[Global___SortCriterion] | None = ...,
+        sizes_bytes: _abc.Iterable[_builtins.int] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["read_options", b"read_options"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["account_id", b"account_id", "criteria", b"criteria", "mailbox_id", b"mailbox_id", "read_options", b"read_options", "sizes_bytes", b"sizes_bytes", "uid_validity", b"uid_validity", "uids", b"uids"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___SortUidsRequest: _TypeAlias = SortUidsRequest  # noqa: Y015
+
+@_typing.final
+class SortUidsResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    STATE_FIELD_NUMBER: _builtins.int
+    SERVED_FIELD_NUMBER: _builtins.int
+    UIDS_FIELD_NUMBER: _builtins.int
+    state: _builtins.str
+    @_builtins.property
+    def served(self) -> _common_pb2.Served: ...
+    @_builtins.property
+    def uids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """Those of the UIDs that exist, in the requested order."""
+
+    def __init__(
+        self,
+        *,
+        state: _builtins.str = ...,
+        served: _common_pb2.Served | None = ...,
+        uids: _abc.Iterable[_builtins.int] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["served", b"served"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["served", b"served", "state", b"state", "uids", b"uids"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___SortUidsResponse: _TypeAlias = SortUidsResponse  # noqa: Y015

@@ -28,9 +28,9 @@ if _version_not_supported:
 class QueryServiceStub:
     """A replica builds a list when it is first queried, and then keeps it up to date, so that a page
     costs about the same at any position and in a mailbox of any size. Building a list reads each of
-    its messages only if it is sorted by text, or has a condition on text, headers, `saved`,
-    `modseq_min` or `uid_set`. If the deadline passes first, the call fails with DEADLINE_EXCEEDED and
-    the next call continues the work. Servers before 0.6.0 return UNIMPLEMENTED.
+    its messages only if it has a condition on text, headers, `saved`, `modseq_min` or `uid_set`, or
+    is sorted by text whose keys the replica lacks. If the deadline passes first, the call fails with
+    DEADLINE_EXCEEDED and the next call continues the work. Servers before 0.6.0 return UNIMPLEMENTED.
     """
 
     def __init__(self, channel):
@@ -49,14 +49,19 @@ class QueryServiceStub:
                 request_serializer=mailraft_dot_v1_dot_query__pb2.ListQueryChangesRequest.SerializeToString,
                 response_deserializer=mailraft_dot_v1_dot_query__pb2.ListQueryChangesResponse.FromString,
                 _registered_method=True)
+        self.SortUids = channel.unary_unary(
+                '/mailraft.v1.QueryService/SortUids',
+                request_serializer=mailraft_dot_v1_dot_query__pb2.SortUidsRequest.SerializeToString,
+                response_deserializer=mailraft_dot_v1_dot_query__pb2.SortUidsResponse.FromString,
+                _registered_method=True)
 
 
 class QueryServiceServicer:
     """A replica builds a list when it is first queried, and then keeps it up to date, so that a page
     costs about the same at any position and in a mailbox of any size. Building a list reads each of
-    its messages only if it is sorted by text, or has a condition on text, headers, `saved`,
-    `modseq_min` or `uid_set`. If the deadline passes first, the call fails with DEADLINE_EXCEEDED and
-    the next call continues the work. Servers before 0.6.0 return UNIMPLEMENTED.
+    its messages only if it has a condition on text, headers, `saved`, `modseq_min` or `uid_set`, or
+    is sorted by text whose keys the replica lacks. If the deadline passes first, the call fails with
+    DEADLINE_EXCEEDED and the next call continues the work. Servers before 0.6.0 return UNIMPLEMENTED.
     """
 
     def QueryMessages(self, request, context):
@@ -78,6 +83,16 @@ class QueryServiceServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def SortUids(self, request, context):
+        """Sorts messages of a mailbox as IMAP SORT does (RFC 5256, RFC 5957). Unlike in QueryMessages,
+        times are compared in whole seconds, text by the collation i;unicode-casemap, and ties are in
+        the order of the UIDs. Errors: MAILBOX_NOT_FOUND, UID_VALIDITY_MISMATCH. Servers before 0.7.0
+        return UNIMPLEMENTED.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_QueryServiceServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -91,6 +106,11 @@ def add_QueryServiceServicer_to_server(servicer, server):
                     request_deserializer=mailraft_dot_v1_dot_query__pb2.ListQueryChangesRequest.FromString,
                     response_serializer=mailraft_dot_v1_dot_query__pb2.ListQueryChangesResponse.SerializeToString,
             ),
+            'SortUids': grpc.unary_unary_rpc_method_handler(
+                    servicer.SortUids,
+                    request_deserializer=mailraft_dot_v1_dot_query__pb2.SortUidsRequest.FromString,
+                    response_serializer=mailraft_dot_v1_dot_query__pb2.SortUidsResponse.SerializeToString,
+            ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
             'mailraft.v1.QueryService', rpc_method_handlers)
@@ -102,9 +122,9 @@ def add_QueryServiceServicer_to_server(servicer, server):
 class QueryService:
     """A replica builds a list when it is first queried, and then keeps it up to date, so that a page
     costs about the same at any position and in a mailbox of any size. Building a list reads each of
-    its messages only if it is sorted by text, or has a condition on text, headers, `saved`,
-    `modseq_min` or `uid_set`. If the deadline passes first, the call fails with DEADLINE_EXCEEDED and
-    the next call continues the work. Servers before 0.6.0 return UNIMPLEMENTED.
+    its messages only if it has a condition on text, headers, `saved`, `modseq_min` or `uid_set`, or
+    is sorted by text whose keys the replica lacks. If the deadline passes first, the call fails with
+    DEADLINE_EXCEEDED and the next call continues the work. Servers before 0.6.0 return UNIMPLEMENTED.
     """
 
     @staticmethod
@@ -151,6 +171,33 @@ class QueryService:
             '/mailraft.v1.QueryService/ListQueryChanges',
             mailraft_dot_v1_dot_query__pb2.ListQueryChangesRequest.SerializeToString,
             mailraft_dot_v1_dot_query__pb2.ListQueryChangesResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def SortUids(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/mailraft.v1.QueryService/SortUids',
+            mailraft_dot_v1_dot_query__pb2.SortUidsRequest.SerializeToString,
+            mailraft_dot_v1_dot_query__pb2.SortUidsResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -29,9 +29,9 @@ GRPC_VERSION: str
 class QueryServiceStub:
     """A replica builds a list when it is first queried, and then keeps it up to date, so that a page
     costs about the same at any position and in a mailbox of any size. Building a list reads each of
-    its messages only if it is sorted by text, or has a condition on text, headers, `saved`,
-    `modseq_min` or `uid_set`. If the deadline passes first, the call fails with DEADLINE_EXCEEDED and
-    the next call continues the work. Servers before 0.6.0 return UNIMPLEMENTED.
+    its messages only if it has a condition on text, headers, `saved`, `modseq_min` or `uid_set`, or
+    is sorted by text whose keys the replica lacks. If the deadline passes first, the call fails with
+    DEADLINE_EXCEEDED and the next call continues the work. Servers before 0.6.0 return UNIMPLEMENTED.
     """
 
     @_typing.overload
@@ -49,14 +49,20 @@ class QueryServiceStub:
     LIMIT_REACHED (tooManyChanges), call QueryMessages instead. Other errors: MAILBOX_NOT_FOUND,
     UID_VALIDITY_MISMATCH, FILTER_UNSUPPORTED.
     """
+    SortUids: _grpc.UnaryUnaryMultiCallable[_query_pb2.SortUidsRequest, _query_pb2.SortUidsResponse]
+    """Sorts messages of a mailbox as IMAP SORT does (RFC 5256, RFC 5957). Unlike in QueryMessages,
+    times are compared in whole seconds, text by the collation i;unicode-casemap, and ties are in
+    the order of the UIDs. Errors: MAILBOX_NOT_FOUND, UID_VALIDITY_MISMATCH. Servers before 0.7.0
+    return UNIMPLEMENTED.
+    """
 
 @_typing.type_check_only
 class QueryServiceAsyncStub(QueryServiceStub):
     """A replica builds a list when it is first queried, and then keeps it up to date, so that a page
     costs about the same at any position and in a mailbox of any size. Building a list reads each of
-    its messages only if it is sorted by text, or has a condition on text, headers, `saved`,
-    `modseq_min` or `uid_set`. If the deadline passes first, the call fails with DEADLINE_EXCEEDED and
-    the next call continues the work. Servers before 0.6.0 return UNIMPLEMENTED.
+    its messages only if it has a condition on text, headers, `saved`, `modseq_min` or `uid_set`, or
+    is sorted by text whose keys the replica lacks. If the deadline passes first, the call fails with
+    DEADLINE_EXCEEDED and the next call continues the work. Servers before 0.6.0 return UNIMPLEMENTED.
     """
 
     def __init__(self, channel: _aio.Channel) -> None: ...
@@ -71,13 +77,19 @@ class QueryServiceAsyncStub(QueryServiceStub):
     LIMIT_REACHED (tooManyChanges), call QueryMessages instead. Other errors: MAILBOX_NOT_FOUND,
     UID_VALIDITY_MISMATCH, FILTER_UNSUPPORTED.
     """
+    SortUids: _aio.UnaryUnaryMultiCallable[_query_pb2.SortUidsRequest, _query_pb2.SortUidsResponse]  # type: ignore[assignment]
+    """Sorts messages of a mailbox as IMAP SORT does (RFC 5256, RFC 5957). Unlike in QueryMessages,
+    times are compared in whole seconds, text by the collation i;unicode-casemap, and ties are in
+    the order of the UIDs. Errors: MAILBOX_NOT_FOUND, UID_VALIDITY_MISMATCH. Servers before 0.7.0
+    return UNIMPLEMENTED.
+    """
 
 class QueryServiceServicer(metaclass=_abc_1.ABCMeta):
     """A replica builds a list when it is first queried, and then keeps it up to date, so that a page
     costs about the same at any position and in a mailbox of any size. Building a list reads each of
-    its messages only if it is sorted by text, or has a condition on text, headers, `saved`,
-    `modseq_min` or `uid_set`. If the deadline passes first, the call fails with DEADLINE_EXCEEDED and
-    the next call continues the work. Servers before 0.6.0 return UNIMPLEMENTED.
+    its messages only if it has a condition on text, headers, `saved`, `modseq_min` or `uid_set`, or
+    is sorted by text whose keys the replica lacks. If the deadline passes first, the call fails with
+    DEADLINE_EXCEEDED and the next call continues the work. Servers before 0.6.0 return UNIMPLEMENTED.
     """
 
     @_abc_1.abstractmethod
@@ -101,6 +113,18 @@ class QueryServiceServicer(metaclass=_abc_1.ABCMeta):
         (Email/queryChanges, RFC 8620 section 5.6). After STATE_TOO_OLD (cannotCalculateChanges) or
         LIMIT_REACHED (tooManyChanges), call QueryMessages instead. Other errors: MAILBOX_NOT_FOUND,
         UID_VALIDITY_MISMATCH, FILTER_UNSUPPORTED.
+        """
+
+    @_abc_1.abstractmethod
+    def SortUids(
+        self,
+        request: _query_pb2.SortUidsRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_query_pb2.SortUidsResponse, _abc.Awaitable[_query_pb2.SortUidsResponse]]:
+        """Sorts messages of a mailbox as IMAP SORT does (RFC 5256, RFC 5957). Unlike in QueryMessages,
+        times are compared in whole seconds, text by the collation i;unicode-casemap, and ties are in
+        the order of the UIDs. Errors: MAILBOX_NOT_FOUND, UID_VALIDITY_MISMATCH. Servers before 0.7.0
+        return UNIMPLEMENTED.
         """
 
 def add_QueryServiceServicer_to_server(servicer: QueryServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

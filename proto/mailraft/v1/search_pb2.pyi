@@ -455,8 +455,9 @@ Global___SortKey: _TypeAlias = SortKey  # noqa: Y015
 class SearchMessagesRequest(_message.Message):
     """Searches an account or one mailbox by scanning its messages. The work per page is limited, so a
     page may be short or empty and still have a next_page_token. Continue until the token is empty.
-    For full pages with positions and a total, call QueryMessages. A search that sorts more than
-    10,000 messages or meets a long thread builds the same list as QueryMessages, at the same cost.
+    For full pages with positions and a total, call QueryMessages. A search that meets a long thread,
+    or is not sorted by received time or UID alone, builds the same list as QueryMessages. If that
+    takes until the deadline, the page is empty, and the next page continues the work.
 
     Messages may be added, removed, moved or linked to other mailboxes between pages. A message that
     matches during the entire search, and stays in the searched mailbox if there is one, is returned

@@ -31,6 +31,7 @@ RPCS_BY_PERMISSIONS = {
     "read": """GetBlob DownloadBlob GetStructure GetDisplayMessage DownloadPart ListDeletedMailboxes
         GetMessage BatchGetMessages BatchGetThreads ListMessages ListUids ListFlags ListDerived
         SearchMessages ListExpungedMessages ListChanges ListMailboxChanges Watch WatchShard
+        SortUids
         QueryMessages ListQueryChanges ListDueDocuments WatchFeed WatchFeedRange GetDisplayThread
         GetOutOfOffice""",
     "modify": """DeleteMailbox AppendMessages ModifyKeywords UpdateMemberships MoveMessages

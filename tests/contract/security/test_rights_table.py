@@ -127,6 +127,16 @@ CASES = [
     Case("ListQueryChanges", "r", lambda m: {"query": {"mailbox_id": m.id}}),
     Case("ListQueryChanges", "r", lambda m: {"query": _search(m.account.shared, uid_set=m.uids)}),
     Case("ListQueryChanges", "r", lambda m: {"query": _search(m, modseq_min=1)}, ACCOUNT),
+    Case(
+        "SortUids",
+        "r",
+        lambda m: {
+            "mailbox_id": m.id,
+            "uid_validity": m.uids["uid_validity"],
+            "uids": [1],
+            "criteria": [{"key": "SUBJECT"}],
+        },
+    ),
     Case("ListChanges", "r", lambda _: {}, names_mailbox=False),
     Case("ListChanges", "r", lambda _: {"types": ["OBJECT_TYPE_THREAD"]}, ACCOUNT),
     Case("ListChanges", "", lambda _: {"types": [5]}, OWNER),

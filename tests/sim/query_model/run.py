@@ -23,7 +23,6 @@ from tests.sim.query_model.thread_scenario import ThreadScenario
 from mailraft.client import AsyncClient
 from mailraft.node.mailstore.accounts.account_change import account_key_prefix
 from mailraft.node.mailstore.messages import thread_merges
-from mailraft.node.mailstore.queries import search
 from mailraft.node.query_index import account_index, cache, result_list, saver, table
 from mailraft.node.services import time_slicing
 from mailraft.node.services.reading import query_runner
@@ -45,7 +44,6 @@ LOW_LIMITS = (
     (cache, "LARGE_ACCOUNT_MESSAGES", 1),
     (saver, "BEHIND_MAX", 30),
     (query_runner, "QueryTurn", lambda *fields: QueryTurn(*fields[:-1], should_pause=lambda: True)),
-    (search, "SORTED_MAX", 10),
     (search_service, "THREAD_MEMBERS_MAX", 4),
 )
 
@@ -75,6 +73,7 @@ async def run_scenario(directory: Path, seed: int, rounds: int, counts: Counter)
                 for each in rng.sample(LOW_LIMITS, 7):
                     patch.setattr(*each)
                 server = nodes.running[rng.randint(1, 3)]
+                await server.table_saver.eraser.run_round()
                 await server.table_saver.run_round()
                 server.query_cache.discard(account_key_prefix(ACCOUNT))
                 await server.search_index.fill()

@@ -8,9 +8,11 @@ import re
 import pytest
 
 from imap_client import ImapTestClient
+from mailraft.client import AsyncClient, errors
 from mailraft.gateway.imap.search import sorting
 from mailraft.mime.collation import collation_key
 from mailraft.mime.subjects import extract_base_subject
+from mailraft.node.services.reading import sort_uids
 
 HEADERS = (
     "Subject: Zebra\r\nFrom: Émile <z@example.org>\r\nDate: 3 Mar 2025 10:00 +0000",
@@ -31,6 +33,25 @@ async def inbox(imap_client: ImapTestClient) -> ImapTestClient:
     return imap_client
 
 
+@pytest.fixture(params=["account's table", "temporary table", "node of 0.6.0"])
+def _each_path(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Run a test with each way of sorting, and make the others fail."""
+
+    async def reject(*_: object, **__: object) -> None:
+        raise errors.UnimplementedError("Method not found!")
+
+    if request.param == "node of 0.6.0":
+        monkeypatch.setattr(AsyncClient, "sort_uids", reject)
+        return
+    monkeypatch.delattr(sorting, "_sort_envelopes")
+    if request.param == "temporary table":
+        monkeypatch.setattr(sort_uids, "RECORDS_PER_MESSAGE_MAX", 0)
+        monkeypatch.delattr(sort_uids, "_sort_in_index")
+    else:
+        monkeypatch.delattr(sort_uids, "_sort_separately")
+
+
+@pytest.mark.usefixtures("_each_path")
 async def test_criteria(inbox: ImapTestClient) -> None:
     """Each criterion orders as its RFC says, and REVERSE does not reverse ties."""
     expected = {

@@ -172,7 +172,7 @@ async def test_a_saved_table_is_used_only_if_it_is_intact(node, damage):
     await node.stop()
     [path] = (node.directory / saver.TABLES_DIRECTORY).iterdir()
     content = bytearray(path.read_bytes())
-    assert (path.stat().st_mode & 0o777, b"example.org" in content) == (0o600, False)
+    assert (path.stat().st_mode & 0o777, b"about" in content) == (0o600, False)
     if isinstance(damage, int):
         content[damage] ^= 2
     path.write_bytes(content[:-56] if damage == "truncated" else content)

@@ -255,11 +255,7 @@ async def test_a_page_has_a_budget(monkeypatch: pytest.MonkeyPatch) -> None:
         assert names[responses[-1].messages[0].id] == "lists"
         by_size = search_pb2.SortKey(property=search_pb2.SORT_PROPERTY_SIZE)
         request = Request(account_id=ALICE, sort=[by_size], page_size=2)
-        expected = await search_names(calls, request, names)
-        monkeypatch.setattr(search, "SORTED_MAX", 4)
-        request.page_token = ""
         assert (await calls.messages.SearchMessages(request)).examined_messages == 2
-        assert await search_names(calls, request, names) == expected
 
 
 async def test_a_listing_with_a_filter(monkeypatch: pytest.MonkeyPatch) -> None:

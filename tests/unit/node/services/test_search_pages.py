@@ -5,6 +5,7 @@ from __future__ import annotations
 import random
 from collections import Counter
 from collections.abc import Iterator, Sequence
+from types import SimpleNamespace
 
 import pytest
 from tests.unit.node.services.test_node import (
@@ -30,9 +31,16 @@ from mailbox_driver import (
     Selector,
     UpdateMemberships,
 )
+from mailraft.node.mailstore.accounts.account_change import account_key_prefix
 from mailraft.node.mailstore.queries import search, search_scans
+from mailraft.node.mailstore.queries.filters import SearchCandidate
 from mailraft.node.mailstore.queries.search import SortKey, SortProperty
 from mailraft.node.mailstore.queries.threads import ThreadReader
+from mailraft.node.query_index.account_index import AccountIndex
+from mailraft.node.query_index.result_list import ListDefinition
+from mailraft.node.search_index import history
+from mailraft.node.services.reading.query_runner import QueryTurn
+from mailraft.node.services.reading.search import _read_list_page
 from mailraft.v1 import mailbox_pb2, message_pb2, search_pb2
 from mailraft.wire import feature_levels
 
@@ -110,6 +118,11 @@ class RandomAccount:
     ) -> Iterator[list[str]]:
         """Yield the message ids on each page of a search that matches everything."""
         position = b""
+        if not search.is_scanned(sort):
+            yield from self._read_list(
+                ListDefinition(mailbox, mailbox, b"", tuple(sort), collapse), count
+            )
+            return
         while True:
             threads = ThreadReader(self.mail.view, "ann")
             query = search.SearchQuery(
@@ -118,6 +131,29 @@ class RandomAccount:
             found = run_to_completion(search.search(self.mail.view, query, position))
             yield [str(each.message) for each in found.messages]
             position = found.next_position
+            if not position:
+                return
+
+    def _read_list(self, definition: ListDefinition, count: int) -> Iterator[list[str]]:
+        """Yield the pages of a list in the query index, which follows the changes between them."""
+        index = AccountIndex()
+        request = search_pb2.SearchMessagesRequest(account_id="ann", page_size=count)
+        make_key = search.make_sort_key_function(definition.sort, definition.mailbox)
+        positions = search.PositionFormat(lambda each: make_key(SearchCandidate(each)), bytes)
+        snapshot = SimpleNamespace(state="", served=None)
+        position = b""
+        while True:
+            account = history.read_snapshot(self.mail.view, account_key_prefix("ann"), "test")
+            turn = QueryTurn("ann", snapshot, self.mail.view, account, index, lambda: False)
+            assert run_to_completion(index.update(account, turn.should_pause))
+            results = run_to_completion(index.open_list(account, definition))
+            for row in results.refresh().tolist():
+                [record] = turn.read_records([int(index.table["number"][row])])
+                results.decide([row], {row: results.keys.extract(SearchCandidate(record))})
+            results.refresh()
+            page = run_to_completion(_read_list_page(request, positions, position, turn, results))
+            yield [str(each.message) for each in page.results.messages]
+            position = page.next_position
             if not position:
                 return
 
@@ -179,7 +215,6 @@ def test_messages_of_a_deleted_mailbox_are_excluded(monkeypatch: pytest.MonkeyPa
     store.mail.run(DeleteMailbox("ann", "4", force=True))
     existing = store.threads()
     assert store.mail.account("ann").used_messages > len(existing)  # type: ignore[union-attr]
-    monkeypatch.setattr(search, "SORTED_MAX", sum(map(len, map(store.list_members, (1, 2, 3)))))
     for sort in SORTS:
         returned = [each for page in store.pages(0, sort, 3) for each in page]
         assert sorted(returned) == sorted(existing)
