@@ -4,6 +4,7 @@ import errno
 import json
 import random
 from dataclasses import astuple
+from datetime import UTC, datetime
 
 import numpy as np
 import pytest
@@ -231,8 +232,8 @@ async def test_imap_ties_are_in_the_order_of_uids(node):
     long = "x" * 200
     first, _ = await node.append(
         [
-            NewMessage(make_mail(f"{long}a"), =5_100),
-            NewMessage(make_mail(f"{long}b"), =5_900),
+            NewMessage(make_mail(f"{long}a"), internal_time=datetime.fromtimestamp(5.1, UTC)),
+            NewMessage(make_mail(f"{long}b"), internal_time=datetime.fromtimestamp(5.9, UTC)),
         ]
     )
     assert await sort_uids(node, [1, 4, 5], "SUBJECT") == [4, 5, 1]
