@@ -132,7 +132,7 @@ CASES = [
         "r",
         lambda m: {
             "mailbox_id": m.id,
-            "uid_validity": m.uids["uid_validity"],
+            "uid_validity": m.uids.uid_validity,
             "uids": [1],
             "criteria": [{"key": "SUBJECT"}],
         },
