@@ -255,6 +255,10 @@ read-your-writes: $(VENV) ## write and read with plain stubs over two routers wh
 	@PYTHONPATH=tests/support $(BIN)/python -m tests.system.read_your_writes.run --pairs $(PAIRS) \
 		$(if $(SEED),--seed $(SEED))
 
+.PHONY: grpc-soak
+grpc-soak: $(VENV) ## check the servers' memory and open files under cancelled and broken calls (MINUTES)
+	@PYTHONPATH=tests/support $(BIN)/python -m tests.system.grpc_soak.run --minutes $(MINUTES)
+
 .PHONY: account-model
 account-model: $(VENV) ## check renames and restores against a model, with deliveries and kills (MINUTES, SEED)
 	@PYTHONPATH=tests/support $(BIN)/python -m tests.sim.account_model.run --minutes $(MINUTES) \

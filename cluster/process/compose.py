@@ -37,6 +37,7 @@ from mailraft.cluster.process.settings.fields import find_missing_web_module, re
 from mailraft.common import file_status
 from mailraft.wire import tracing
 from mailraft.wire.credentials import AnyCredentials, CannotListenError, Credentials, Insecure
+from mailraft.wire.server import factory as server_factory
 from mailraft.wire.server.access import Role
 from mailraft.wire.server.rate_limits import CallerLimits
 
@@ -333,6 +334,8 @@ async def _serve(
     traceback.
     """
     _raise_open_file_limit()
+    if isinstance(settings, ServerSettings | GatewaySettings):
+        server_factory.is_polling_enabled = settings.polled_server
     server = build()
     stop = asyncio.Event()
     loop = asyncio.get_running_loop()

@@ -27,6 +27,7 @@ from mailraft.v1 import cluster_pb2
 from mailraft.wire import credentials as wire_credentials
 from mailraft.wire.server import access, tunnel
 from mailraft.wire.server.audit import AuditLog
+from mailraft.wire.server.factory import create_server
 from mailraft.wire.server.health import HealthServicer, add_health_service
 from mailraft.wire.server.interceptor import Interceptor
 from mailraft.wire.server.rate_limits import AdmissionControl, CallerLimiter, CallerLimits
@@ -170,10 +171,7 @@ async def serve(
         (calls.on_stream_start,),
         admission=AdmissionControl(calls_max, STREAMS_MAX),
     )
-    server = grpc.aio.server(
-        options=wire_credentials.build_server_options(connections_max),
-        interceptors=[interceptor],
-    )
+    server = create_server(wire_credentials.build_server_options(connections_max), interceptor)
     stopping = asyncio.Event()
     servicer = await add_health_service(server, SERVICES)
     gateways = GatewayForwarder(dispatcher.nodes, credentials)

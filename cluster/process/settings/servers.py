@@ -21,7 +21,7 @@ from mailraft.objects.s3 import parse_url
 
 
 class CallSettings(ProcessSettings):
-    """The limits and the slow log for incoming gRPC calls."""
+    """The server, the limits and the slow log for incoming gRPC calls."""
 
     slow_call_ms: DurationMs = Field(default=1_000, ge=0)
     """Calls that take longer than this many milliseconds are logged with the reason (see `mailraft
@@ -49,6 +49,11 @@ class CallSettings(ProcessSettings):
     """Maximum number of concurrent streams from one client certificate.
 
     Further streams fail with OVERLOADED and a retry delay.
+    """
+    polled_server: bool = True
+    """Serve gRPC with the polled server, if it was tested with the installed version of grpcio.
+
+    Otherwise the process uses grpc.aio, which needs more CPU time for concurrent calls.
     """
 
 

@@ -18,6 +18,7 @@ import grpc
 import pytest
 import pytest_asyncio
 
+from grpc_servers import each_grpc_server  # noqa: F401 - a fixture
 from hostile_ports import HTTP2_PREFACE, create_tls_context
 from mailraft.client import AsyncClient
 from mailraft.client.ids import request_ids
@@ -47,7 +48,10 @@ DEADLINE_S = 20.0
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
-async def ports(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[ServingPorts]:
+async def ports(
+    tmp_path_factory: pytest.TempPathFactory,
+    each_grpc_server: None,  # noqa: ARG001, F811 - the fixture selects the server
+) -> AsyncIterator[ServingPorts]:
     """Start a node and a router with low per-caller limits."""
     async with serve_node_and_router(
         tmp_path_factory.mktemp("limits"), LOW_LIMITS, connections_max=32
@@ -284,6 +288,8 @@ async def test_slow_upload_times_out(
 
 
 @pytest.mark.slow
+# This test waits for ten seconds, on a timer in the core that both servers share.
+@pytest.mark.parametrize("each_grpc_server", ["polled"], indirect=True)
 async def test_incomplete_handshake_times_out(ports: ServingPorts) -> None:
     """The server closes a connection that completes neither the TLS nor the HTTP/2 handshake."""
 

@@ -22,6 +22,7 @@ from cryptography.hazmat.primitives.serialization import (
 )
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
+from grpc_servers import each_grpc_server  # noqa: F401 - a fixture
 from mailraft.accounts.queue import admin as queue_admin
 from mailraft.accounts.queue.entries import EntryRef, build_entry
 from mailraft.client import AsyncClient, DeleteDocument, PutDocument, UpdateDocument
@@ -52,7 +53,10 @@ ROLE_DENIAL_TEXT = "may not call"
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
-async def ports(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[ServingPorts]:
+async def ports(
+    tmp_path_factory: pytest.TempPathFactory,
+    each_grpc_server: None,  # noqa: ARG001, F811 - the fixture selects the server
+) -> AsyncIterator[ServingPorts]:
     """Start a node and a router."""
     async with serve_node_and_router(tmp_path_factory.mktemp("roles")) as both:
         authority.issue(both.certs, "backup", Role.BACKUP)

@@ -11,8 +11,10 @@ from typing import Any
 import grpc
 import pytest
 
+from grpc_servers import each_grpc_server  # noqa: F401 - a fixture
 from mailraft.wire import errors
 from mailraft.wire.credentials import Insecure, add_port, open_channel
+from mailraft.wire.server.factory import create_server
 from mailraft.wire.server.interceptor import Interceptor
 from mailraft.wire.server.rate_limits import (
     RETRY_AFTER_MAX_MS,
@@ -52,7 +54,8 @@ async def run_server(
 ) -> AsyncIterator[tuple[BlockingService, grpc.aio.Channel]]:
     """Run a server with the given admission control, and yield its service and a channel to it."""
     interceptor = Interceptor(lambda _: None, CallerLimiter(CallerLimits()), admission=admission)
-    service, server = BlockingService(), grpc.aio.server(interceptors=[interceptor])
+    service = BlockingService()
+    server = create_server((), interceptor)
     for name in (API, PEERS):
         handlers: dict[str, Any] = {
             "Unary": grpc.unary_unary_rpc_method_handler(service.unary),
@@ -74,6 +77,7 @@ async def wait_until(condition: Callable[[], bool]) -> None:
         await asyncio.sleep(0.01)
 
 
+@pytest.mark.usefixtures("each_grpc_server")
 async def test_calls_above_the_limit_are_rejected_with_a_delay() -> None:
     """Excess calls get OVERLOADED with varying delays, and admitted calls finish and free their
     slots.
@@ -100,6 +104,7 @@ async def test_calls_above_the_limit_are_rejected_with_a_delay() -> None:
         assert (admission.calls, admission.rejected) == (0, 20)
 
 
+@pytest.mark.usefixtures("each_grpc_server")
 async def test_streams_have_a_separate_limit_and_peers_have_none() -> None:
     """Open streams do not use the slots of unary calls, and calls between nodes are never
     limited.

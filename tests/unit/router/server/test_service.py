@@ -15,6 +15,7 @@ from grpc_health.v1 import health_pb2, health_pb2_grpc
 from grpc_reflection.v1alpha import reflection_pb2, reflection_pb2_grpc
 from tests.unit.router.fakes import INSECURE, FakeCluster, fake_cluster, find_method, make_delivery
 
+from grpc_servers import each_grpc_server  # noqa: F401 - a fixture
 from mailraft.router.core.methods import SERVICES
 from mailraft.router.server.service import RouterServer, serve
 from mailraft.v1 import (
@@ -128,6 +129,7 @@ async def test_a_router_follows_the_map() -> None:
         assert table.epoch == known + 7
 
 
+@pytest.mark.usefixtures("each_grpc_server")
 async def test_the_deadline_is_passed_on() -> None:
     """A node gets the remaining time of the caller's deadline, limited to the attempt timeout."""
     async with run_router(nodes=1, shards=1) as (cluster, _, channel):
@@ -139,6 +141,7 @@ async def test_the_deadline_is_passed_on() -> None:
         assert 4.5 < second < 5.5  # This is half of the default deadline, with a margin.
 
 
+@pytest.mark.usefixtures("each_grpc_server")
 async def test_streams_pass_through() -> None:
     """The router forwards download and upload streams, and serves the stream of cluster maps."""
     async with run_router() as (cluster, _, channel):
@@ -264,6 +267,7 @@ async def test_accounts_of_all_shards_are_listed_in_pages() -> None:
         assert isinstance(errors.from_rpc_error(caught.value), errors.BadPageTokenError)
 
 
+@pytest.mark.usefixtures("each_grpc_server")
 async def test_a_stalled_health_watcher_does_not_block_the_shutdown() -> None:
     """A Watch whose client accepts no data keeps neither other watchers nor `stop` waiting."""
     writing = asyncio.Event()
@@ -287,6 +291,7 @@ async def test_a_stalled_health_watcher_does_not_block_the_shutdown() -> None:
         assert await watching.read() is grpc.aio.EOF
 
 
+@pytest.mark.usefixtures("each_grpc_server")
 async def test_health_and_reflection_name_every_service() -> None:
     """Every service reports SERVING until the router stops, which notifies watchers and ends
     streams.
