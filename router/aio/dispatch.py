@@ -51,6 +51,7 @@ from mailraft.router.core.failures import AttemptTimeoutError, LostError, make_c
 from mailraft.router.core.listing import AccountListing
 from mailraft.router.core.map_refresh import CapabilitiesQuery, MapQuery
 from mailraft.router.core.methods import (
+    TUNNELED_METHODS,
     ApiMethod,
     Route,
     get_batched_method,
@@ -411,6 +412,14 @@ class Dispatcher:
             self.nodes.observe_epoch(served.map_epoch)
         return response
 
+    def _may_tunnel(self, small_call: SmallCall) -> bool:
+        """Return whether a call that is not batched is frequent and small enough for a tunnel."""
+        return (
+            self._direct  # A node does not forward the calls of a tunnel.
+            and small_call.method.name in TUNNELED_METHODS
+            and small_call.size_bytes <= SMALL_REQUEST_MAX_BYTES
+        )
+
     async def _call_with_retries(
         self,
         call: RoutedCall,
@@ -427,11 +436,10 @@ class Dispatcher:
             destination = call.destination
             with tracing.client_span("try", {"shard": destination.shard, "node": address}):
                 if level is None:
-                    metadata = (
-                        *nodes.make_metadata(),
-                        *self._build_caller_metadata(small_call.method),
-                        *tracing.build_metadata(),
-                    )
+                    caller = self._build_caller_metadata(small_call.method)
+                    metadata = (*nodes.make_metadata(), *caller, *tracing.build_metadata())
+                    # A tunnel cannot name the caller for the node's access checks and audit log.
+                    is_tunneled = not caller and self._may_tunnel(small_call)
                     is_large = (
                         small_call.size_bytes > limits.RPC_MAX_BYTES
                         and small_call.method.route is Route.GATEWAY
@@ -443,6 +451,7 @@ class Dispatcher:
                             plan.timeout_s,
                             metadata,
                             small_call.size_bytes,
+                            frequent=is_tunneled,
                         )
                 if attempt is None:
                     item = SmallCall(

@@ -44,6 +44,21 @@ class Duration(enum.Enum):
 SMALL_CHANGE_MAX = 16
 # These reads are LINEARIZABLE by default, so they must never fall back to a weaker level.
 _STRICT_READS = ("CheckPassword", "GetAlias", "ListAliases", "LookUpName", "WaitCommitted")
+# Gateways make these short calls for logins, Sieve, the queue and APPEND. Only AppendMessages has a
+# batch item, but it may wait for merges of threads, and a denied change of a document would fail
+# its whole batch. Long calls do not qualify, because a tunnel cannot cancel one of its calls.
+TUNNELED_METHODS = frozenset(
+    {
+        "AppendMessages",
+        "GetAlias",
+        "GetDocuments",
+        "GetLoginState",
+        "GetMyRights",
+        "ListDocuments",
+        "RecordLogin",
+        "WriteDocuments",
+    }
+)
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -130,18 +145,27 @@ def get_batched_method(field: str) -> ApiMethod:
 
 
 def is_small_mutation(method: ApiMethod, request: Message) -> bool:
-    """Return True if a mutation names so few message ids that it can be batched with other calls.
+    """Return True if a mutation names so few messages that it can be batched with other calls.
 
     The work and the response size of such a mutation are bounded, so it does not delay its batch.
     """
     if not method.is_batchable_mutation:
         return False
     selector = getattr(request, "messages", None)
-    return (
-        isinstance(selector, common_pb2.MessageSelector)
-        and selector.HasField("ids")
-        and len(selector.ids.ids) <= SMALL_CHANGE_MAX
-    )
+    if not isinstance(selector, common_pb2.MessageSelector):
+        return False
+    if selector.HasField("uid_set"):
+        return _is_small_uid_set(selector.uid_set)
+    return selector.HasField("ids") and len(selector.ids.ids) <= SMALL_CHANGE_MAX
+
+
+def _is_small_uid_set(uid_set: common_pb2.UidSet) -> bool:
+    """Return True if a set, which no node has validated yet, has at most SMALL_CHANGE_MAX UIDs."""
+    bounds = uid_set.ranges
+    if len(bounds) > 2 * SMALL_CHANGE_MAX or len(bounds) % 2:
+        return False
+    sizes = [last - first + 1 for first, last in zip(bounds[::2], bounds[1::2], strict=True)]
+    return all(size > 0 for size in sizes) and sum(sizes) <= SMALL_CHANGE_MAX
 
 
 def get_account_id(request: Message) -> str:

@@ -556,7 +556,7 @@ async def test_too_many_deliveries_are_rejected() -> None:
 async def test_small_mutations_are_batched() -> None:
     """Concurrent keyword changes are batched by acknowledgement level, each with its own outcome.
 
-    A change that selects UIDs or many ids is sent separately.
+    A change that selects many UIDs or ids is sent separately.
     """
     async with fake_cluster(nodes=1, shards=4) as cluster, open_dispatcher(cluster) as dispatcher:
         cluster.leaders = dict.fromkeys(range(4), 1)
@@ -580,8 +580,8 @@ async def test_small_mutations_are_batched() -> None:
         assert 2 <= cluster.count_calls("Execute") <= 6
         before = cluster.count_calls("Execute")
         await asyncio.gather(
-            _modify_keywords(dispatcher, uids=(1, 9)),
-            _modify_keywords(dispatcher, uids=(1, 9)),
+            _modify_keywords(dispatcher, uids=(1, 17)),
+            _modify_keywords(dispatcher, uids=(1, 17)),
             _modify_keywords(dispatcher, ids=[f"M{number}" for number in range(17)]),
         )
         assert cluster.count_calls("ModifyKeywords") == 3
