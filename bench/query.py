@@ -2,6 +2,9 @@
 
 Plain stubs call one node through a router, with TLS. The calls go to the mailboxes in rotation.
 A thread has three messages on average, and one message in a hundred belongs to one long thread.
+
+With --against, only the first sorts by text after a restart are measured, in pairs with another
+checkout. This module then also runs under the interpreter of each tree.
 """
 
 from __future__ import annotations
@@ -12,14 +15,17 @@ import random
 import statistics
 import sys
 import time
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from contextlib import AsyncExitStack, asynccontextmanager
 from email.utils import formatdate
 from functools import partial
+from pathlib import Path
+from subprocess import PIPE
 
 import grpc
 
 from bench import figures
-from bench.harness import local_cluster
+from bench.harness import cpu_s, local_cluster
 from mailraft.client import AsyncClient, NewMessage
 from mailraft.cluster.local.cluster import LocalCluster
 from mailraft.node.query_index.saver import ROUND_INTERVAL_S
@@ -30,6 +36,9 @@ from mailraft.wire.credentials import open_channel
 SIZES = (1_000, 10_000, 100_000, 1_000_000)
 ROUNDS, PAGE, APPENDED = 40, 50, 250
 DEADLINE_S = 300.0
+PAIRS = 5
+PAIRED_ORDERS = ("by subject", "by sender")
+IDLE_CPU_SHARE = 0.03
 ORDERS = {
     "newest first": search.SORT_PROPERTY_RECEIVED_TIME,
     "by Date": search.SORT_PROPERTY_SENT_TIME,
@@ -82,6 +91,11 @@ class ThreadedInbox:
         response = await self._queries.ListQueryChanges(request, timeout=DEADLINE_S)
         assert response.added
         self._state = response.state
+
+    async def connect(self) -> None:
+        """Make a call without the query index, so that the next one waits for no connection."""
+        request = mailbox_pb2.ListMailboxesRequest(account_id=self._account, thread_counts=False)
+        await self._mailboxes.ListMailboxes(request, timeout=DEADLINE_S)
 
     async def count_threads(self) -> None:
         request = mailbox_pb2.ListMailboxesRequest(account_id=self._account, thread_counts=True)
@@ -160,7 +174,21 @@ async def _restart_node(cluster: LocalCluster) -> None:
     await cluster.wait_ready(DEADLINE_S)
 
 
-async def _run(sizes: Sequence[int]) -> list[str]:
+async def _wait_for_saved_tables(cluster: LocalCluster) -> None:
+    """Wait until the node has been idle for a whole interval of the task that saves tables."""
+    pids = [cluster.children()[0].pid]
+    interval_s = ROUND_INTERVAL_S + 2
+    while True:
+        start_cpu_s = cpu_s(pids)
+        await asyncio.sleep(interval_s)
+        if cpu_s(pids) - start_cpu_s < IDLE_CPU_SHARE * interval_s:
+            return
+
+
+@asynccontextmanager
+async def _fill_cluster(
+    sizes: Sequence[int],
+) -> AsyncIterator[tuple[LocalCluster, list[ThreadedInbox]]]:
     async with (
         local_cluster(1, 1) as cluster,
         cluster.client(deadline_s=DEADLINE_S) as mail,
@@ -172,13 +200,80 @@ async def _run(sizes: Sequence[int]) -> list[str]:
         inboxes = [ThreadedInbox(mail, channel, each) for each in sizes]
         for each in reversed(inboxes):
             await each.fill()
-        await asyncio.sleep(2 * ROUND_INTERVAL_S)  # The node saves the tables of large accounts.
+        await _wait_for_saved_tables(cluster)
+        yield cluster, inboxes
+
+
+async def _run(sizes: Sequence[int]) -> list[str]:
+    async with _fill_cluster(sizes) as (cluster, inboxes):
         await _restart_node(cluster)
-        await mailbox_pb2_grpc.MailboxServiceStub(channel).ListMailboxes(
-            mailbox_pb2.ListMailboxesRequest(account_id=f"with-{sizes[0]}", thread_counts=False)
-        )  # The first measured call must not wait for connections.
+        await inboxes[0].connect()
         rows = await _measure_all(inboxes)
     return figures.table(["ms", *(f"{each:,}" for each in sizes), "ratio"], rows)
+
+
+async def _serve_first_sorts(messages: int) -> None:
+    """For each order on standard input, restart the node and print the first call's time in ms."""
+    async with _fill_cluster([messages]) as (cluster, [inbox]):
+        print("ready", flush=True)
+        while order := (await asyncio.to_thread(sys.stdin.readline)).strip():
+            query = query_pb2.MessageQuery(
+                mailbox_role=common_pb2.MAILBOX_ROLE_INBOX,
+                collapse_threads=True,
+                sort=[search.SortKey(property=ORDERS[order], descending=True)],
+            )
+            await _restart_node(cluster)
+            await inbox.connect()
+            start_s = time.perf_counter()
+            await inbox.read_page(query)
+            print(1000 * (time.perf_counter() - start_s), flush=True)
+
+
+async def _read_line(process: asyncio.subprocess.Process) -> bytes:
+    assert process.stdout is not None
+    line = await process.stdout.readline()
+    if not line:
+        raise RuntimeError("the cluster of one tree has exited; see its output above")
+    return line
+
+
+async def _measure_pairs(
+    trees: Sequence[asyncio.subprocess.Process], order: str, pairs: int
+) -> list[str]:
+    took_ms: dict[asyncio.subprocess.Process, list[float]] = {each: [] for each in trees}
+    for number in range(pairs):
+        for tree in reversed(trees) if number % 2 else trees:
+            assert tree.stdin is not None
+            tree.stdin.write(f"{order}\n".encode())
+            took_ms[tree].append(float(await _read_line(tree)))
+    here, there = took_ms.values()
+    ratios = [other / own for own, other in zip(here, there, strict=True)]
+    return [
+        f"{statistics.median(each):,.1f} ({min(each):,.1f} to {max(each):,.1f})"
+        for each in (here, there, ratios)
+    ]
+
+
+async def _compare(other_python: Path, messages: int, pairs: int) -> list[str]:
+    async with AsyncExitStack() as stack:
+        trees = []
+        for python in (sys.executable, str(other_python)):
+            tree = await asyncio.create_subprocess_exec(
+                python,
+                "-m",
+                "bench.query",
+                str(messages),
+                cwd=figures.ROOT,
+                stdin=PIPE,
+                stdout=PIPE,
+            )
+            stack.push_async_callback(tree.communicate, b"\n")
+            trees.append(tree)
+        for tree in trees:
+            await _read_line(tree)
+        rows = [[each, *await _measure_pairs(trees, each, pairs)] for each in PAIRED_ORDERS]
+    title = f"first sort of {messages:,} after a restart"
+    return figures.table([title, "here, ms", "there, ms", "ratio of speeds"], rows)
 
 
 def main(arguments: Sequence[str]) -> int:
@@ -187,9 +282,22 @@ def main(arguments: Sequence[str]) -> int:
         "--messages", type=int, default=SIZES[-1], help="size of the largest mailbox"
     )
     parser.add_argument("--quick", dest="messages", action="store_const", const=SIZES[1])
-    messages = max(SIZES[0], parser.parse_args(arguments).messages)
+    parser.add_argument("--against", type=Path, help="another mailraft checkout to compare with")
+    parser.add_argument("--rounds", type=int, default=PAIRS, help="pairs of calls, with --against")
+    parsed = parser.parse_args(arguments)
+    messages = max(SIZES[0], parsed.messages)
+    if parsed.against:
+        python = parsed.against.resolve() / ".venv" / "bin" / "python"
+        if not python.exists():
+            parser.error(f"{python} is missing; run `make venv` in that checkout")
+        print("\n".join(asyncio.run(_compare(python, messages, max(1, parsed.rounds)))))
+        return 0
     lines = asyncio.run(_run([each for each in SIZES if each < messages] + [messages]))
     print("\n".join(lines))
     if messages == SIZES[-1]:
         figures.write("query", [figures.format_provenance("make bench NAME=query"), "", *lines])
     return 0
+
+
+if __name__ == "__main__":
+    asyncio.run(_serve_first_sorts(int(sys.argv[1])))
