@@ -5,10 +5,10 @@ it (docs/design/storage.md).
 
 A row of an account's table holds a message's thread, times, size and UIDs, a hash of its sender,
 and a label for its keywords and mailboxes. Orders by text add columns of sort keys, which all lists
-of the account share. A list is a sorted array of row numbers. A long build
-runs in turns, between which the account's other lists are served, and a call that would start too
-many large builds gets OVERLOADED. A table is validated like the search index
-(search_index/history.py), and is also built again after a new parser has parsed the account.
+of the account share. A list is a sorted array of row numbers. A long build runs in turns, between
+which the account's other lists are served, and a call that would start too many large builds gets
+OVERLOADED. A table is validated like the search index (search_index/history.py), and is also built
+again after a new parser has parsed the account.
 """
 
 import os

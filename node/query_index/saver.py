@@ -39,7 +39,9 @@ ACCOUNTS_PER_S = (
 )
 SLICE_S = 0.003
 # A file is replaced when it lacks this many messages or changes, or any change and is this old.
-BEHIND_MAX, AGE_MAX_S = 10_000, 86_400.0
+# Reading those after a restart takes about as long as sorting a million saved rows.
+BEHIND_MAX = 5_000
+AGE_MAX_S = 86_400.0
 RESCAN_S = 3_600.0  # The files of an idle shard grow old too, and may describe deleted mail.
 # Every file has these keys. It also has any others that are in memory when it is written.
 SAVED_FIELDS = (SortField("subject"), SortField("from"))

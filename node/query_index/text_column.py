@@ -60,7 +60,7 @@ class TextColumn:
         ends = self._ends.data  # Single items are read much faster from a memoryview.
         order = self._order.data
 
-        def read_key(code: int) -> bytearray:
+        def read_key(code: int) -> bytes | bytearray:
             return text[ends[code - 1] : ends[code]]
 
         codes: dict[bytes, int] = {}

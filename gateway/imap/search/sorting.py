@@ -1,13 +1,13 @@
 """Orders messages by the criteria of SORT (RFC 5256 section 3, RFC 5957).
 
-A node sorts them in its query index. The gateway reads and sorts the envelopes itself only if the
-node cannot, as before release 0.7.0.
+A node sorts them in its query index. The gateway reads and sorts the envelopes itself only if they
+are few, or if the node cannot, as before release 0.7.0.
 """
 
 from __future__ import annotations
 
 import heapq
-from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Sequence
 from typing import Any, Final
 
 from mailraft.client import AsyncClient, Consistency, MessageView, errors
@@ -20,6 +20,8 @@ from mailraft.v1 import message_pb2
 from mailraft.wire import imap_sort
 
 MESSAGES_MAX: Final = imap_sort.UIDS_MAX  # THREAD holds the keys of all messages in memory.
+# Fewer envelopes than this are read in less time than the fixed cost of a sort on the node.
+NODE_SORT_MESSAGES_MIN: Final = 200
 _RUN_LENGTH: Final = 2_000  # list.sort cannot yield, so it only gets short runs.
 
 
@@ -48,8 +50,8 @@ async def sort_messages(
         wanted = sorted(sizes)
     else:
         wanted = list(uids.iter_numbers(matches))
-    if not wanted:
-        return []
+    if len(wanted) < NODE_SORT_MESSAGES_MIN:
+        return await _sort_envelopes(client, selected, matches, descending, sizes)
     try:
         return await client.sort_uids(
             selected.account,
@@ -73,7 +75,7 @@ async def _sort_envelopes(
     client: AsyncClient,
     selected: SelectedMailbox,
     matches: uids.Ranges,
-    descending: Mapping[str, bool],
+    descending: dict[str, bool],
     sizes: dict[int, int],
 ) -> list[int]:
     keys: dict[str, dict[int, Any]] = {name: {} for name in descending if name != "SIZE"}

@@ -23,6 +23,7 @@ from tests.system.search_index.searches import DAY_MS, DAYS, KEYWORDS, SearchGen
 from mailraft.client import AsyncClient, Consistency, NewMessage
 from mailraft.cluster.control.topology import mapfile
 from mailraft.cluster.control.topology.maps import ClusterMaps
+from mailraft.node.mailstore.accounts.account_change import account_key_prefix
 from mailraft.node.mailstore.queries import search_rows
 from mailraft.node.search_index import chunks, ngrams
 from mailraft.node.server import NodeOptions, NodeServer
@@ -232,6 +233,8 @@ class IndexComparison:
     async def _check(
         self, state: str, requests: Sequence[pb.SearchMessagesRequest], expected: list[list[object]]
     ) -> None:
+        # A cached list would answer a sorted search without the search index.
+        self._indexed.server.query_cache.discard(account_key_prefix(ACCOUNT))
         for request, wanted in zip(requests, expected, strict=True):
             found = await self._indexed.search(request)
             assert found == wanted, (

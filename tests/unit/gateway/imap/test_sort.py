@@ -40,6 +40,7 @@ def _each_path(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) 
     async def reject(*_: object, **__: object) -> None:
         raise errors.UnimplementedError("Method not found!")
 
+    monkeypatch.setattr(sorting, "NODE_SORT_MESSAGES_MIN", 0)
     if request.param == "node of 0.6.0":
         monkeypatch.setattr(AsyncClient, "sort_uids", reject)
         return
