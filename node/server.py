@@ -136,6 +136,7 @@ from mailraft.wire.credentials import (
     build_server_options,
 )
 from mailraft.wire.server.audit import AuditLog
+from mailraft.wire.server.factory import create_server
 from mailraft.wire.server.interceptor import Interceptor
 from mailraft.wire.server.rate_limits import AdmissionControl, CallerLimiter, CallerLimits
 from mailraft.wire.server.rpc_metrics import RpcMetrics
@@ -595,9 +596,8 @@ class NodeServer:
             (calls.on_stream_start,),
             admission=AdmissionControl(CALLS_MAX, STREAMS_MAX),
         )
-        return grpc.aio.server(
-            options=build_server_options(options.connections_max, PEER_OPTIONS),
-            interceptors=[interceptor],
+        return create_server(
+            build_server_options(options.connections_max, PEER_OPTIONS), interceptor
         )
 
     def _add_cold_storage_service(self, server: grpc.aio.Server) -> ColdState:

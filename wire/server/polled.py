@@ -127,8 +127,10 @@ class _PolledCall:
         self._deadline_s: float = event.call_details.deadline
         self._task: asyncio.Task[None] | None = None
         self._code: grpc.StatusCode | None = None
+        self._status_details = ""
         self._pending: set[str] = set()
         self._has_sent_metadata = False
+        self._has_sent_status = False
         self._has_ended = False
 
     # ---- for handlers ----------------------------------------------------------------------------
@@ -150,6 +152,13 @@ class _PolledCall:
 
     def code(self) -> grpc.StatusCode | None:
         return self._code
+
+    def set_code(self, code: grpc.StatusCode) -> None:
+        """Set the status with which the call ends when its handler returns."""
+        self._code = code
+
+    def set_details(self, details: str) -> None:
+        self._status_details = details
 
     async def read(self) -> Any:
         """Return the next serialized request, or grpc.aio.EOF after the last one."""
@@ -187,10 +196,14 @@ class _PolledCall:
         self._start([cygrpc.ReceiveCloseOnServerOperation(_NO_FLAGS)], self._on_close)
 
     def finish(self, *responses: Any) -> None:
-        """End the call with OK, after the response if the method has a single one."""
-        if not self._has_ended:
+        """Send the status, after the response if the method has a single one and succeeded."""
+        if self._has_ended:
+            return
+        code = self._code or grpc.StatusCode.OK
+        operations = []
+        if code is grpc.StatusCode.OK:
             operations = [self._encode(each) for each in responses]
-            self._send_status(operations, grpc.StatusCode.OK, "", (), _ignore_event)
+        self._send_status(operations, code, self._status_details, (), _ignore_event)
 
     def cancel(self) -> None:
         """Cancel the handler, unless the call has ended."""
@@ -203,7 +216,7 @@ class _PolledCall:
 
         A traceback can keep this object alive until the next garbage collection.
         """
-        if self._code is None:
+        if not self._has_sent_status:
             # Without a status, a client that is still connected would wait until its deadline.
             self._call.cancel(cygrpc.StatusCode.unavailable, "the server cancelled the call")
         self._has_ended = True
@@ -241,6 +254,7 @@ class _PolledCall:
         self._has_ended = True
         self._start(self._prepend_metadata([*operations, status]), on_sent)
         self._code = code
+        self._has_sent_status = True
 
     def _start(self, operations: list[Any], on_complete: Callable[[Any], None]) -> None:
         error = self._call.start_server_batch(operations, on_complete)

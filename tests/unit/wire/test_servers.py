@@ -132,6 +132,18 @@ async def test_a_bidirectional_stream_exchanges_metadata_and_messages(serve):
     assert await call.code() is Code.OK
 
 
+async def test_a_handler_can_set_the_status(serve):
+    """Generated servicers do so in the methods that a subclass does not implement."""
+
+    async def refuse(_request, context):
+        context.set_code(Code.UNIMPLEMENTED)
+        context.set_details("not implemented")
+
+    call = (await serve(refuse)).call(b"")
+    assert await call.code() is Code.UNIMPLEMENTED
+    assert await call.details() == "not implemented"
+
+
 async def test_an_unknown_method_is_unimplemented(serve):
     """Clients rely on this status to detect an older server."""
     served = await serve(echo)
