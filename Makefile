@@ -104,14 +104,14 @@ web-screenshots: $(VENV) ## take the screenshots of docs/web.md (needs chromium 
 	@PYTHONPATH=tests/support $(BIN)/python -m tests.system.web.pages.screenshots
 
 .PHONY: figures
-figures: $(VENV) ## measure and write all published figures, resumably (90 minutes; CORPUS, ONLY, QUICK=1)
+figures: $(VENV) ## measure and write all published figures, resumably (140 minutes; CORPUS, ONLY, QUICK=1)
 	@exec $(BIN)/python -m bench.publish $(BENCH_OPTIONS)
 
 # `make NAME` is short for `make bench NAME=NAME`.
 BENCHMARKS := bulk cold compare domains failover growth imap imap-first-syncs imap-growth imap-idle \
 	imap-large-messages imap-million imap-shared-lists import large large-shard load mailbox-size \
 	many-accounts many-shards micro placement pop3 profile query rehearse scale search sieve \
-	slow-disk tradeoffs web-accounts witness written
+	slow-disk sustained tradeoffs web-accounts witness written
 .PHONY: $(BENCHMARKS)
 $(BENCHMARKS):
 	@$(MAKE) bench NAME=$@
@@ -126,7 +126,8 @@ bench-check: $(VENV)
 .PHONY: compare-deps
 compare-deps: $(VENV)
 	@apt-get update --quiet && apt-get install --yes --quiet --no-install-recommends \
-		etcd-server postgresql-15 dovecot-imapd dovecot-lmtpd dovecot-pop3d dovecot-sieve isync
+		etcd-server postgresql-15 dovecot-imapd dovecot-lmtpd dovecot-pop3d dovecot-sieve isync \
+		dovecot-fts-xapian xapian-tools
 	@echo "NATS is installed in .venv. Stop the services that Debian started: systemctl stop etcd ..."
 
 .PHONY: lint

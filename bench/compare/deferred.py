@@ -57,7 +57,11 @@ async def measure_idle_cost(server: PeerServer) -> IdleCost:
 
 
 async def wait_for_deferred_work(
-    server: PeerServer, deadline_s: float = DEADLINE_S, *, idle: IdleCost | None = None
+    server: PeerServer,
+    deadline_s: float = DEADLINE_S,
+    *,
+    idle: IdleCost | None = None,
+    sample_s: float = WINDOW_S,
 ) -> DeferredWork:
     """Wait until the servers are idle and their search index is complete, and return the cost.
 
@@ -72,15 +76,20 @@ async def wait_for_deferred_work(
     while not finished and now_s <= until_s:
         # Each window begins with the last sample of the previous one, so no work falls between.
         start_s, start_cpu_s, start_bytes = now_s, total_cpu_s, total_bytes
-        await asyncio.sleep(WINDOW_S)
+        await asyncio.sleep(sample_s)
+        if server.starts_processes:
+            pids = list(list_descendants(server.pids()))
         now_s, total_cpu_s, total_bytes = time.monotonic(), sum_cpu_s(pids), sum_dirtied_bytes(pids)
         window_s = now_s - start_s
         # This may be negative, so that the fluctuations of idle servers cancel out.
         window_cpu_s = total_cpu_s - start_cpu_s - idle.cores * window_s
         is_writing = total_bytes - start_bytes > BUSY_BYTES_PER_S * window_s
         used_s += window_cpu_s
+        # A process that exits during a sample is missing from it, and counts in its parent's next
+        # sample. The same limit in both directions makes these two errors cancel out.
+        computing_s = max(-window_s, min(window_cpu_s, window_s))
         # A single write, such as etcd's periodic commit, takes only a fraction of its window.
-        busy_s += window_s if is_writing and was_writing else min(window_cpu_s, window_s)
+        busy_s += window_s if is_writing and was_writing else computing_s
         was_writing = is_writing
         if is_writing or window_cpu_s > BUSY_CORES * window_s:
             poll_at_s = now_s + QUIET_S

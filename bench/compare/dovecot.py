@@ -6,8 +6,10 @@ Dovecot does not flush flag changes, and has no full-text index here.
 from __future__ import annotations
 
 import asyncio
+import csv
 import os
 import shutil
+import subprocess
 from collections.abc import Sequence
 from pathlib import Path
 
@@ -26,12 +28,14 @@ from bench.compare.interface import (
     Fill,
     PeerServer,
     account_name,
+    require_count,
 )
 from bench.compare.mail_protocols import ImapConnection, ProtocolClient
 from bench.harness import list_descendants
 from mailraft.cluster.local.ports import choose as choose_ports
 
 MAIL_USER = "mail"
+DOVEADM_DEADLINE_S = 300.0
 CONFIG = """\
 base_dir = {folder}/run
 state_dir = {folder}/state
@@ -103,9 +107,12 @@ class DovecotServer(PeerServer):
 
     name, title = "dovecot", "Dovecot, LMTP and IMAP, mdbox, 1 node"
     version_command: Sequence[str] = ("dovecot", "--version")
+    starts_processes = True
 
     def __init__(self, more_config: str = "", *, pop3: bool = False) -> None:
-        self._more_config, self._has_pop3 = more_config, pop3
+        self.more_config = more_config
+        self.hostname = "compare"
+        self._has_pop3 = pop3
         self._directory = Path()
         self._server: Daemon | None = None
         self._lmtp = self._imap = self._pop3 = 0
@@ -125,8 +132,10 @@ class DovecotServer(PeerServer):
         text = CONFIG.format(folder=directory, user=MAIL_USER, lmtp=self._lmtp, imap=self._imap)
         if self._has_pop3:
             text += POP3_CONFIG.format(pop3=self._pop3)
-        path.write_text(text + self._more_config, "utf-8")
-        self._server = Daemon(["dovecot", "-F", "-c", str(path)], directory / "dovecot.log")
+        path.write_text(text + self.more_config, "utf-8")
+        names = (f"DOVECOT_HOSTNAME={self.hostname}", f"DOVECOT_HOSTDOMAIN={self.hostname}")
+        command = ["env", *names, "dovecot", "-F", "-c", str(path)]
+        self._server = Daemon(command, directory / "dovecot.log")
         self._server.start()
         await wait_until_ready([self._server], self._is_serving)
 
@@ -139,6 +148,32 @@ class DovecotServer(PeerServer):
     async def stop(self) -> None:
         if self._server is not None:
             await self._server.stop()
+
+    async def verify(self, accounts: int, messages: int) -> None:
+        inboxes = await self.read_inboxes(accounts)
+        require_count(self.title, sum(int(each["messages"]) for each in inboxes), messages)
+
+    async def read_inboxes(self, accounts: int) -> list[dict[str, str]]:
+        """Return the number of messages and their total size for the INBOX of each account."""
+        status = ("mailbox", "status", "-F", self._write_user_list(accounts))
+        table = await self.run_doveadm("-f", "tab", *status, "messages vsize", "INBOX")
+        return list(csv.DictReader(table.splitlines(), delimiter="\t"))
+
+    def _write_user_list(self, accounts: int) -> str:
+        """Write the names of the accounts to a file for `doveadm -F`, and return its path."""
+        path = self._directory / "users"
+        path.write_text("".join(f"{account_name(each)}\n" for each in range(accounts)), "ascii")
+        return str(path)
+
+    async def run_doveadm(self, *arguments: str) -> str:
+        """Run doveadm on this server and return its output, or raise RuntimeError."""
+        command = ["doveadm", "-c", str(self._directory / "dovecot.conf"), *arguments]
+        process = await asyncio.to_thread(
+            subprocess.run, command, capture_output=True, text=True, timeout=DOVEADM_DEADLINE_S
+        )
+        if process.returncode:
+            raise RuntimeError(f"doveadm {' '.join(arguments)} failed: {process.stderr[-500:]}")
+        return str(process.stdout)
 
     async def save_indexes(self, user: str) -> None:
         """Save the index files of a user's mailboxes, which include Dovecot's persistent cache."""

@@ -30,6 +30,7 @@ from bench.compare.interface import (
     Address,
     Fill,
     PeerServer,
+    require_count,
 )
 from bench.harness import Workload, run_units
 from mailraft.cluster.local.ports import choose as choose_ports
@@ -160,6 +161,14 @@ class EtcdServer(PeerServer):
                 return False
         return True
 
+    async def verify(self, accounts: int, messages: int) -> None:
+        request = pb.RangeRequest(key=b"mail/", range_end=b"mail0", count_only=True)
+        for target in self.targets:
+            member = MemberStub(target)
+            async with member.channel:
+                response = await member.range(request, timeout=DEADLINE_S)
+            require_count("a member of etcd", response.count, messages)
+
     @property
     def address(self) -> Address:
         return {"targets": self.targets}
@@ -218,6 +227,7 @@ class EtcdClient:
         leader = await find_leader(address["targets"])
         assert leader is not None
         self._leader = self._calls[leader]
+        self._messages.spread_over(fill.accounts)
         if fill.corpus:
             await run_units(self.workloads["bulk"], self._messages.count, self.errors)
         for batch in message_source.batch_large_mailbox(fill.large_mailbox):

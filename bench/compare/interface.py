@@ -55,11 +55,12 @@ class Fill:
     """The data that a client stores before it is measured.
 
     With `corpus`, each corpus message is stored once. `large_mailbox` is the number of messages in
-    the large mailbox.
+    the large mailbox. Deliveries to one recipient are spread over `accounts` accounts.
     """
 
     corpus: bool = False
     large_mailbox: int = 0
+    accounts: int = MAILBOXES
 
     @classmethod
     def for_workloads(cls, names: Collection[str], large_mailbox: int) -> Fill:
@@ -89,6 +90,12 @@ def add_changes(reading: Workload, change: Callable[[int], Awaitable[object]]) -
         return 0
 
     return Workload(reading.tasks + 1, call)
+
+
+def require_count(holder: str, found: int, acknowledged: int) -> None:
+    """Raise RuntimeError if messages are missing. A failed call may have stored a further one."""
+    if found < acknowledged:
+        raise RuntimeError(f"{holder} has only {found:,} of {acknowledged:,} messages")
 
 
 def read_output(*command: str) -> list[str]:
@@ -121,6 +128,7 @@ class PeerServer(Protocol):
     title: str
     version_command: Sequence[str] = ()
     python: str = sys.executable  # The interpreter that runs the peer's client.
+    starts_processes: bool = False  # Whether new processes may take over its deferred work.
 
     def describe(self) -> str:
         """Return the title with the installed version."""
@@ -139,8 +147,12 @@ class PeerServer(Protocol):
         """Perform the writes that the system would defer for minutes, if there are any."""
 
     async def has_backlog(self) -> bool:
-        """Return whether any replica has messages that are not in its search index yet."""
+        """Return whether any messages still have to be indexed or replicated."""
         return False
+
+    async def verify(self, accounts: int, messages: int) -> None:
+        """Raise RuntimeError unless the store and its index hold all acknowledged messages."""
+        raise RuntimeError(f"the messages of {self.title} cannot be verified")
 
     @property
     def address(self) -> Address: ...

@@ -144,12 +144,15 @@ class ProtocolClient:
         self._messages = message_source.MessageSource(
             message_source.load(), MAILBOXES, FIRST_MESSAGE
         )
+        self._accounts = MAILBOXES
         self._address: Address = {}
         self._senders: dict[int, LmtpConnection] = {}
         self._readers: dict[tuple[int, str], ImapConnection] = {}
 
     async def open(self, address: Address, fill: Fill) -> None:
         self._address = address
+        self._accounts = fill.accounts
+        self._messages.spread_over(fill.accounts)
         if fill.large_mailbox and address["imap"]:
             await (await self._reader(0, LARGE)).run_command(f"FETCH 1:* {SUMMARY}")
             await self.close()
@@ -166,7 +169,7 @@ class ProtocolClient:
 
     async def _deliver(self, recipients: int, task: int) -> int:
         _, mailbox, raw = self._messages.next()
-        to = [account_name((mailbox + number) % MAILBOXES) for number in range(recipients)]
+        to = [account_name((mailbox + number) % self._accounts) for number in range(recipients)]
         # After a failure, unread replies would be taken for those of the next message.
         sender = self._senders.pop(task, None) or await LmtpConnection.open(self._address["lmtp"])
         await sender.send(raw, to)

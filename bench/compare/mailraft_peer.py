@@ -39,6 +39,7 @@ from mailraft.client import AsyncClient, Consistency, MailraftError, MessageView
 from mailraft.v1 import search_pb2
 
 DEADLINE_S = 30.0
+CONCURRENT_CREATIONS = 64
 BULK = 1_024
 FLAGGED = "$flagged"
 
@@ -94,8 +95,10 @@ class MailraftClient:
             address["target"], certs=certs, insecure=certs is None, deadline_s=DEADLINE_S
         )
         self._stubs = StubCaller(address["target"])
-        accounts = map(account_name, range(MAILBOXES))
-        await asyncio.gather(*(create_login(self.client, each) for each in accounts))
+        self._messages.spread_over(fill.accounts)
+        accounts = map(account_name, range(fill.accounts))
+        while group := list(itertools.islice(accounts, CONCURRENT_CREATIONS)):
+            await asyncio.gather(*(create_login(self.client, each) for each in group))
         if fill.corpus:
             await run_units(self.workloads["deliver128"], self._messages.count, self.errors)
         if fill.large_mailbox:

@@ -13,7 +13,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from bench.compare.interface import Address, PeerServer, read_output
+from bench.compare.interface import Address, PeerServer, read_output, require_count
 from bench.harness import READY_DEADLINE_S, restart_gateway
 from mailraft import client
 from mailraft.cluster.process.log_level import LogLevel
@@ -112,6 +112,13 @@ class MailraftServer(PeerServer):
 
         return await search_index.has_backlog(self.address["metrics"])
 
+    async def verify(self, accounts: int, messages: int) -> None:
+        from bench.compare import search_index  # Only the measuring process can import it.
+
+        await verify_stored(self.address, messages)
+        if self._settings.keys().isdisjoint(search_index.ON_DEMAND | search_index.DISABLED):
+            await search_index.verify(self.address["metrics"], messages)
+
     @property
     def cluster(self) -> LocalCluster:
         assert self._cluster is not None
@@ -134,6 +141,15 @@ class MailraftServer(PeerServer):
 
     def pids(self) -> Sequence[int]:
         return [child.pid for child in self.cluster.children()]
+
+
+async def verify_stored(address: Address, messages: int) -> None:
+    """Raise RuntimeError unless the accounts of a cluster hold this many messages."""
+    certs = address["certs"]
+    async with client.AsyncClient(address["target"], certs=certs, insecure=certs is None) as mail:
+        listing = mail.list_accounts(consistency=client.Consistency.LINEARIZABLE)
+        stored = sum([each.usage.messages async for each in listing])
+    require_count("the cluster", stored, messages)
 
 
 def describe_core(python: str) -> str:

@@ -69,6 +69,10 @@ class MessageSource:
         self._messages, self._mailboxes = messages, mailboxes
         self._number = first
 
+    def spread_over(self, mailboxes: int) -> None:
+        """Change the number of mailboxes that receive the following messages."""
+        self._mailboxes = mailboxes
+
     def next(self) -> tuple[int, int, bytes]:
         """Return the next message's sequence number, mailbox number and content."""
         number = self._number

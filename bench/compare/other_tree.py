@@ -16,7 +16,7 @@ from subprocess import PIPE
 from typing import Any
 
 from bench.compare.interface import Address, PeerServer, read_output
-from bench.compare.mailraft_server import TREE, MailraftServer, describe_core
+from bench.compare.mailraft_server import TREE, MailraftServer, describe_core, verify_stored
 from bench.figures import ROOT
 
 OTHER_TREE = "there"
@@ -82,6 +82,12 @@ class OtherTree(PeerServer):
         from bench.compare import search_index  # Only the measuring process can import it.
 
         return await search_index.has_backlog(self.address["metrics"])
+
+    async def verify(self, accounts: int, messages: int) -> None:
+        from bench.compare import search_index  # Only the measuring process can import it.
+
+        await verify_stored(self.address, messages)
+        await search_index.verify(self.address["metrics"], messages)
 
     @property
     def address(self) -> Address:

@@ -9,7 +9,7 @@ from statistics import median
 from bench import figures
 from bench.compare.other_tree import OTHER_TREE
 from bench.compare.results import Results, TimedRun
-from bench.compare.rows import GROUPS, MAILRAFT, NO_INDEX, PEERS, ComparisonRow, Samples
+from bench.compare.rows import GROUPS, MAILRAFT, NO_INDEX, ON_DEMAND, PEERS, ComparisonRow, Samples
 from bench.pairing import divide, format_ratio
 
 SECTIONS = {"rotation": "compare", "standalone": "compare-standalone"}
@@ -17,10 +17,13 @@ NAMES = {
     "mailraft": "mailraft",
     OTHER_TREE: "the other tree",
     NO_INDEX: "no index",
+    ON_DEMAND: "mailraft, indexing on demand",
     "etcd": "etcd",
     "postgres": "PostgreSQL",
     "nats": "NATS",
     "dovecot": "Dovecot",
+    "dovecot-dsync": "Dovecot with a replica",
+    "dovecot-fts": "Dovecot with a full-text index",
     "direct": "direct",
     "plain": "plain text",
 }
@@ -50,7 +53,7 @@ def section(rows: Sequence[ComparisonRow], results: Results, command: str) -> It
         if any(row.name == name for row in rows)
     }
     peers = {peer: title for peer, title in results.peers.items() if peer != OTHER_TREE}
-    yield from _head(replace(results, peers=peers), command)
+    yield from format_head(replace(results, peers=peers), command)
     yield figures_table(rows, samples, (MAILRAFT, *PEERS))
     yield from _list_problems(rows, results)
     yield "Each ratio is mailraft's figure divided by the baseline's, with the rounds' range:\n"
@@ -86,7 +89,7 @@ def _format_ratio(row: ComparisonRow, by_peer: Mapping[str, Sequence[float]], ba
     return format_ratio(divide(ours, theirs), row.ratio(ours, theirs))
 
 
-def _head(results: Results, command: str) -> Iterator[str]:
+def format_head(results: Results, command: str) -> Iterator[str]:
     scale = results.scale
     yield figures.format_provenance(command)
     yield f"Systems: {'; '.join(results.peers.values())}."
@@ -104,7 +107,7 @@ def _list_problems(rows: Sequence[ComparisonRow], results: Results) -> Iterator[
 
 def markdown(rows: Sequence[ComparisonRow], results: Results) -> str:
     """Return the complete report, which also has the costs and any other checkout."""
-    parts = list(_head(results, "make bench NAME=compare"))
+    parts = list(format_head(results, "make bench NAME=compare"))
     if results.scale.quick:
         parts.append("**This was a quick run, which is too short to be reliable.**\n")
     parts += [*ratios_table(rows, results.samples), ""]

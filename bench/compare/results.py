@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 
 from bench.compare.deferred import DeferredWork
+from bench.compare.interface import MAILBOXES
 from bench.harness import WorkloadResult
 
 # Samples by row and peer.
@@ -52,6 +53,7 @@ class ComparisonScale:
     # Many short rounds follow a noisy machine more closely than a few long ones.
     rounds: int = 6
     slice_s: float = 1.0
+    accounts: int = MAILBOXES
     large_mailbox: int = 10_000
     device_mails: int = 40_000
     calls: int = 400  # The number of deliveries that measure the router's latency.

@@ -82,7 +82,7 @@ class Rotation:
                         measured = await self._run_charged_slice(workload, peer)
                     else:
                         measured = await self._run_slice(workload, peer, self._scale.slice_s)
-                    _print_slice(workload, peer, measured)
+                    print_slice(workload, peer, measured)
                     slices[workload].setdefault(peer, []).append(measured)
                 if phase.shares_wait:
                     await self.wait_until_idle([peer])
@@ -138,7 +138,7 @@ class Rotation:
         os.sync()
 
 
-def _print_slice(workload: str, peer: str, measured: TimedRun) -> None:
+def print_slice(workload: str, peer: str, measured: TimedRun) -> None:
     done, deferred_s = measured.done, measured.deferred.took_s
     print(
         f"  {workload:18} {peer:9} {done.per_s:8,.0f}/s, p50 {done.p50_ms:.2f} ms,"

@@ -15,6 +15,7 @@ from bench.pairing import divide
 
 MAILRAFT: Final = "mailraft"
 NO_INDEX: Final = "no-index"  # This is a second cluster of this tree, without the search index.
+ON_DEMAND: Final = "on-demand"  # This cluster indexes only the accounts that are searched.
 PEERS: Final = ("etcd", "postgres", "nats", "dovecot")
 
 # Samples by row and peer, one per round. The samples of a round were taken consecutively.

@@ -4,9 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from bench.compare.interface import require_count
 from mailraft.cluster.ops import metrics
 
 DISABLED = {"search_index": False}  # The node settings that disable the index.
+ON_DEMAND = {"search_index_on_demand": True}
+INDEXED = "mailraft_search_index_messages_total"
 BACKLOG = "mailraft_search_index_pending_accounts"
 SIZE = "mailraft_search_index_bytes"
 
@@ -18,6 +21,12 @@ async def has_backlog(addresses: Sequence[str]) -> bool:
     """
     scrapes = (await metrics.scrape_all(addresses)).values()
     return any(each.total(BACKLOG) or not each.samples for each in scrapes)
+
+
+async def verify(addresses: Sequence[str], messages: int) -> None:
+    """Raise RuntimeError unless each node has indexed this many messages since its start."""
+    for scrape in (await metrics.scrape_all(addresses)).values():
+        require_count("the search index of a node", int(scrape.total(INDEXED)), messages)
 
 
 async def measure_bytes(addresses: Sequence[str]) -> int:

@@ -35,11 +35,14 @@ CLIENTS = {
     "mailraft": [_GRPC, _PROTOCOLS],
     "mailraft-tls": [_GRPC],
     "no-index": [("mailraft_peer", "NoIndexClient")],
+    "on-demand": [_GRPC],
     "there": [_GRPC, _PROTOCOLS],
     "etcd": [("etcd", "EtcdClient")],
     "postgres": [("postgres", "PostgresClient")],
     "nats": [("nats_jetstream", "NatsClient")],
     "dovecot": [("dovecot", "DovecotClient")],
+    "dovecot-dsync": [_PROTOCOLS],
+    "dovecot-fts": [_PROTOCOLS],
 }
 LINE_BYTES_MAX = 1024 * 1024
 STOP_DEADLINE_S = 10.0

@@ -29,4 +29,5 @@ PUBLISHED = {
     "compare": PublishedBenchmark("compare --rows rotation --rounds 4 --slice 0.5", 9, _STORES),
     "query": PublishedBenchmark("query", 8),
     "growth": PublishedBenchmark("growth", 43, disk_gib=40),
+    "sustained": PublishedBenchmark("sustained", 50, ("etcd", "xapian", "corpus"), disk_gib=10),
 }

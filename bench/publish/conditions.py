@@ -42,7 +42,14 @@ def list_missing(benchmarks: Collection[PublishedBenchmark]) -> list[str]:
     """Return everything that the benchmarks require and this machine lacks."""
     from tests.support.seaweedfs import find_weed
 
-    from bench.compare import dovecot, etcd, message_source, nats_jetstream, postgres
+    from bench.compare import (
+        dovecot,
+        dovecot_plugins,
+        etcd,
+        message_source,
+        nats_jetstream,
+        postgres,
+    )
     from bench.sieve import PIGEONHOLE
 
     has_corpus = message_source.SHARED_CORPUS.exists()
@@ -51,6 +58,7 @@ def list_missing(benchmarks: Collection[PublishedBenchmark]) -> list[str]:
         "postgres": postgres.PostgresServer().missing(),
         "nats": nats_jetstream.NatsServer().missing(),
         "dovecot": dovecot.DovecotServer().missing(),
+        "xapian": dovecot_plugins.IndexedDovecot().missing(),
         "pop3": "" if Path("/usr/lib/dovecot/pop3").exists() else "dovecot-pop3d",
         "pigeonhole": "" if PIGEONHOLE.exists() else "dovecot-sieve",
         "mbsync": "" if shutil.which("mbsync") else "isync",

@@ -9,6 +9,7 @@ from pathlib import Path
 
 import jinja2
 
+from bench import figures
 from bench.figures import ROOT
 from bench.publish.catalog import PUBLISHED
 from bench.publish.tables import RecordedResult, parse_number
@@ -43,7 +44,9 @@ def _render(template: str) -> str:
         "whole": lambda value: f"{value:,.0f}",
         "planned": lambda cell: math.ceil(round(parse_number(cell) * 100, 6)) / 100,
     }
-    results = {name.replace("-", "_"): RecordedResult(name) for name in sorted(PUBLISHED)}
+    # A new benchmark has no result yet. A template fails on that unless it tests for the name.
+    measured = [name for name in sorted(PUBLISHED) if (figures.RESULTS / f"{name}.md").exists()]
+    results = {name.replace("-", "_"): RecordedResult(name) for name in measured}
     text = environment.from_string((HERE / template).read_text("utf-8")).render(
         results,
         results=list(results.values()),

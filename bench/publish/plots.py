@@ -34,9 +34,9 @@ STYLE = {
     **dict.fromkeys(("text.color", "axes.labelcolor", "xtick.color", "ytick.color"), INK),
 }
 COMPARED_ROWS = {
-    "API: sustained deliveries": "deliver, 128 tasks, including deferred work, messages/s",
+    "API: deliveries in short runs": "deliver, 128 tasks, including deferred work, messages/s",
     "API: linearizable fetches": "fetch, linearizable, 32 tasks, messages/s",
-    "LMTP: sustained deliveries": "LMTP, 32 connections, including deferred work, messages/s",
+    "LMTP: deliveries in short runs": "LMTP, 32 connections, including deferred work, messages/s",
     "IMAP: fetches of one body": "IMAP FETCH of one body, 32 connections, messages/s",
     "IMAP: pages of 50 envelopes": "IMAP FETCH of 50 envelopes, 8 connections, pages/s",
     "IMAP: flag changes": "IMAP STORE, 32 connections, changes/s",
