@@ -332,7 +332,7 @@ class PolledServer(grpc.aio.Server):
             self._request_call()
         self._poller.start()
 
-    async def stop(self, grace: float | None) -> None:
+    async def stop(self, grace: float | None = None) -> None:
         """Reject new calls, and cancel those that are still running after `grace` seconds."""
         await self.start()  # The core releases only the ports of a server that has started.
         if self._stopping is None:
