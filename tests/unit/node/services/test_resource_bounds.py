@@ -23,7 +23,8 @@ from tests.unit.node.services.test_search import (
 from mailraft.internal.v1 import record_pb2
 from mailraft.mime import folding
 from mailraft.node.admin.hot_spots import HotSpots
-from mailraft.node.mailstore.queries import filters, search_scans, threads
+from mailraft.node.mailstore.queries import filters, search_scans
+from mailraft.node.search_index.history import PinnedAccount
 from mailraft.node.services import time_slicing, validate
 from mailraft.v1 import delivery_pb2, message_service_pb2, search_pb2
 from mailraft.wire import errors
@@ -89,16 +90,18 @@ async def test_a_search_yields_after_each_message(
         names, _, _ = await create_sample_account(calls)
         request = Request(account_id=ALICE, filter=unseen, sort=sort, collapse_threads=collapse)
         expected_ids = [each.id for each in (await calls.messages.SearchMessages(request)).messages]
+        # A cached table would spare a sorted search from reading the messages.
+        monkeypatch.setattr(PinnedAccount, "continues", lambda *_: False)
         paused = 0
-        pause = threads.ThreadReader.pause
+        pin = time_slicing.PinnableView.pin
 
-        def counted(self: threads.ThreadReader):  # type: ignore[no-untyped-def]
+        def count_pause(view: time_slicing.PinnableView) -> None:
             nonlocal paused
-            for each in pause(self):
-                paused += 1
-                yield each
+            paused += 1
+            pin(view)
 
-        monkeypatch.setattr(threads.ThreadReader, "pause", counted)
+        # The scheduler pins the view at each pause of a scan or of the query index.
+        monkeypatch.setattr(time_slicing.PinnableView, "pin", count_pause)
         background = asyncio.ensure_future(others())
         with patch.object(time_slicing, "READ_SLICE_S", 0.0):
             response = await fetch_all_pages(calls.messages.SearchMessages, request)
