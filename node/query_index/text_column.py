@@ -60,14 +60,14 @@ class TextColumn:
         ends = self._ends.data  # Single items are read much faster from a memoryview.
         order = self._order.data
 
-        def read_key(code: int) -> bytes | bytearray:
+        def read_key(code: int) -> bytearray:
             return text[ends[code - 1] : ends[code]]
 
         codes: dict[bytes, int] = {}
         added: dict[bytes, int] = {}
         position = 0
         for key in sorted(set(keys)):
-            position = bisect_left(order, key, position, key=read_key)
+            position = bisect_left(order, bytearray(key), position, key=read_key)
             if position < len(order) and read_key(order[position]) == key:
                 codes[key] = order[position]
             else:
