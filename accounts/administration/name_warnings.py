@@ -76,7 +76,12 @@ class NewNameCheck:
             if self._has_failed:
                 return []
             try:
-                return await self._describe(entry, self._references or await self._load(entry))
+                is_first = not self._searches
+                references = self._references or await self._load(entry)
+                if is_first:
+                    async with asyncio.timeout(SEARCH_TIMEOUT_S):
+                        await search.require_unlimited_scope(self._client)
+                return await self._describe(entry, references)
             except errors.PermissionDeniedError:
                 cause = ", because this certificate may not list them all"
             except errors.MailraftError as error:
@@ -88,9 +93,6 @@ class NewNameCheck:
 
     async def _load(self, entry: DirectoryEntry) -> AliasReferences:
         """Add the related names to the directory, and return the related alias targets."""
-        if not self._searches:
-            async with asyncio.timeout(SEARCH_TIMEOUT_S):
-                await search.require_unlimited_scope(self._client)
         self._searches += 1
         if self._searches <= SEARCHED_NAMES_MAX:
             # A server before 0.6.0 cannot search, and a gateway's certificate may only list.

@@ -7,6 +7,7 @@ import pytest
 import pytest_asyncio
 
 from api_site import run_api_site
+from mailraft.accounts.administration.name_warnings import NewNameCheck
 from mailraft.accounts.aliases.warnings import load_references
 from mailraft.client import errors
 from mailraft.cluster.ops.certs import authority
@@ -112,6 +113,8 @@ async def test_a_partial_list_does_not_count_as_a_check(site, name, via):
     for options in ({}, {"deleting": OWN[0]}):
         _, [warning] = await load_references(client, **options)
         assert "aliases were not checked" in warning
+    [warning] = await NewNameCheck(client).check_account("new@example.org")
+    assert "aliases were not checked" in warning
 
 
 async def test_a_shard_reports_only_the_scope(site, name, via):
