@@ -76,12 +76,7 @@ class NewNameCheck:
             if self._has_failed:
                 return []
             try:
-                is_first = not self._searches
-                references = self._references or await self._load(entry)
-                if is_first:
-                    async with asyncio.timeout(SEARCH_TIMEOUT_S):
-                        await search.require_unlimited_scope(self._client)
-                return await self._describe(entry, references)
+                return await self._describe(entry, self._references or await self._load(entry))
             except errors.PermissionDeniedError:
                 cause = ", because this certificate may not list them all"
             except errors.MailraftError as error:
@@ -96,9 +91,12 @@ class NewNameCheck:
         self._searches += 1
         if self._searches <= SEARCHED_NAMES_MAX:
             # A server before 0.6.0 cannot search, and a gateway's certificate may only list.
-            with suppress(errors.UnimplementedError, errors.PermissionDeniedError):
+            with suppress(errors.UnimplementedError, errors.MethodNotAllowedError):
                 async with asyncio.timeout(SEARCH_TIMEOUT_S):
-                    return await self._search(entry)
+                    references = await self._search(entry)
+                    if self._searches == 1:
+                        await search.require_unlimited_scope(self._client)
+                    return references
         entries = await list_entries(self._client)
         self._directory.complete(entries)
         self._references = AliasReferences(self._client, entries, self._table)
