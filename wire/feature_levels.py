@@ -257,6 +257,7 @@ GATED: Mapping[str, int] = MappingProxyType(
         "mailraft.internal.v1.ClockRecord.next_feed_sequence": FEED,
         "mailraft.internal.v1.FeedHeadRecord": FEED,
         "mailraft.internal.v1.FeedRecord": FEED,
+        "mailraft.internal.v1.FeedMailboxRecord": FEED,
         "mailraft.internal.v1.Append.ignore_quota": IGNORE_QUOTA,
         "mailraft.internal.v1.Append.quota_grace_bytes": QUOTA_GRACE,
         "mailraft.internal.v1.BeginUpload.ignore_quota": IGNORE_QUOTA,
