@@ -35,7 +35,7 @@ from mailraft.accounts.submissions.local_recipients import refuse_remote_recipie
 from mailraft.accounts.submissions.preparing import PreparedMessage, prepare_message
 from mailraft.accounts.submissions.queueing import prepare_entry
 from mailraft.accounts.submissions.records import RecipientRecord, RecipientState, SubmissionRecord
-from mailraft.accounts.submissions.senders import ScopeTest, SenderRules
+from mailraft.accounts.submissions.senders import SenderRules
 from mailraft.client import (
     AsyncClient,
     Consistency,
@@ -49,8 +49,10 @@ from mailraft.v1 import change_pb2, common_pb2, delivery_pb2
 from mailraft.v1 import submission_pb2 as pb
 from mailraft.v1.compose_pb2 import MessageFields
 from mailraft.wire.request_ids import check_request_id
+from mailraft.wire.server.account_scope import ALL, AccountScope
 
 SCHEDULE_MAX_DAYS: Final = 366
+CONCURRENT_SENDS_MAX: Final = 32  # This limit applies to each account.
 _YEAR_2000_MS: Final = 946_684_800_000
 _DATE_TOLERANCE_MS: Final = 300_000
 
@@ -73,16 +75,25 @@ class Submitter:
         self._resolver = resolver
         self._notify = notify
         self._has_relay = has_relay
+        self._slots: WeakValueDictionary[str, asyncio.Semaphore] = WeakValueDictionary()
         self._counters: WeakValueDictionary[tuple[str, str], SendingCounter] = WeakValueDictionary()
 
     async def send(
-        self, request: pb.SendMessageRequest, is_in_scope: ScopeTest | None = None
+        self, request: pb.SendMessageRequest, scope: AccountScope = ALL
     ) -> pb.SendMessageResponse:
         """Accept a message, or return the submission that an earlier attempt has created.
 
-        `is_in_scope` tells whether the caller may use the addresses of an account.
+        The caller may use only the addresses within `scope`.
         """
         _check_request(request)
+        # If a whole burst advanced in step, all of its calls would miss their deadline together.
+        slots = self._slots.setdefault(request.account_id, asyncio.Semaphore(CONCURRENT_SENDS_MAX))
+        async with slots:
+            return await self._send(request, scope)
+
+    async def _send(
+        self, request: pb.SendMessageRequest, scope: AccountScope
+    ) -> pb.SendMessageResponse:
         access = await AccountAccess.open(self._client, request.account_id, request.write_options)
         await access.check_in_use()
         if request.ByteSize() > CHUNK_BYTES:
@@ -92,7 +103,7 @@ class Submitter:
         if repeated := await self._find_accepted(access, request, fingerprint):
             return repeated
         try:
-            return await self._accept(access, request, fingerprint, is_in_scope)
+            return await self._accept(access, request, fingerprint, scope)
         except errors.CommitUnknownError:
             raise
         except errors.MailraftError:
@@ -128,7 +139,7 @@ class Submitter:
         access: AccountAccess,
         request: pb.SendMessageRequest,
         fingerprint: str,
-        is_in_scope: ScopeTest | None,
+        scope: AccountScope,
     ) -> pb.SendMessageResponse:
         if not await access.has_send_as():
             raise errors.SenderNotAllowedError("the principal lacks send_as in this account")
@@ -151,11 +162,11 @@ class Submitter:
         )
         rules = SenderRules(access.store, self._resolver)
         try:
-            await rules.check_record(access.account_id, record)
+            await rules.check_record(access.account_id, record, access.account)
         except DomainSuspendedError:
             raise errors.SenderNotAllowedError("the sender's domain is suspended") from None
-        if is_in_scope is not None:
-            await rules.check_scope(record, is_in_scope)
+        if scope.is_limited:
+            await rules.check_scope(access.account_id, record, scope)
         if not self._has_relay:
             record = await refuse_remote_recipients(self._client, self._resolver, record)
         response = await self._store(access, request, record, message)

@@ -2,21 +2,21 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from functools import partial
 from typing import Final
 
 from mailraft.accounts.addresses.directory import UnusableNameError
-from mailraft.accounts.addresses.resolver import AddressResolver
+from mailraft.accounts.addresses.resolver import AddressResolver, ExternalTargetError
 from mailraft.accounts.domains.suspension import DomainSuspendedError
 from mailraft.accounts.renaming.intents import read_account
 from mailraft.accounts.shares.senders import list_delegated_senders
 from mailraft.accounts.submissions.records import SubmissionRecord
 from mailraft.client import AsyncClient, errors
-from mailraft.wire.addresses import MailAddress
+from mailraft.v1.account_pb2 import Account
+from mailraft.wire.addresses import MailAddress, fold
+from mailraft.wire.server.account_scope import AccountScope
 
 FALLBACK_DOMAIN: Final = "localhost"
-ScopeTest = Callable[[str], bool]
 
 
 class SenderRules:
@@ -35,10 +35,15 @@ class SenderRules:
         except ValueError:
             return ""  # The ID is not an address, so the message must name an alias.
 
-    async def check_record(self, account_id: str, record: SubmissionRecord) -> None:
-        """Raise SenderNotAllowedError or DomainSuspendedError unless a submission may be sent."""
+    async def check_record(
+        self, account_id: str, record: SubmissionRecord, account: Account | None = None
+    ) -> None:
+        """Raise SenderNotAllowedError or DomainSuspendedError unless a submission may be sent.
+
+        A caller that has just read the account passes it as `account`.
+        """
         table = await self._resolver.read_table()
-        users = {await self._find_enabled(account_id)}
+        users = {await self._find_enabled(account_id, account)}
         if record.delegate_id:
             # Otherwise a delegate would inherit the send-as rights that the account has elsewhere.
             users.add(await self._find_enabled(record.delegate_id))
@@ -49,6 +54,9 @@ class SenderRules:
                 senders = await self._resolver.find_senders(address)
                 if not users.issubset(senders):  # Listing the delegates takes further reads.
                     senders = await self._resolver.find_senders(address, list_delegates)
+                has_bare_name = not all(MailAddress.parse(each).domain for each in senders)
+                if has_bare_name and await self._is_foreign_alias(address):
+                    senders = []
             except UnusableNameError:
                 senders = []
             if refused := users.difference(senders):
@@ -60,18 +68,43 @@ class SenderRules:
         if any(map(table.is_suspended, domains)) or any(map(table.is_account_suspended, users)):
             raise DomainSuspendedError
 
-    async def check_scope(self, record: SubmissionRecord, is_in_scope: ScopeTest) -> None:
-        """Keep a limited certificate from using a send-as right in an account beyond its scope."""
+    async def check_scope(
+        self, account_id: str, record: SubmissionRecord, scope: AccountScope
+    ) -> None:
+        """Keep a limited certificate from using the domains and accounts beyond its scope."""
+        own_address = fold(await self.find_own_address(account_id))
         for address in {*record.authors, record.sender}:
+            if scope.domains and address not in scope and fold(address) != own_address:
+                raise errors.SenderNotAllowedError(
+                    f"<{address}> is in a domain outside the scope of the certificate"
+                )
             owner_id = await self._resolver.find_login_account(address)
-            if owner_id and not is_in_scope(owner_id):
+            if owner_id and owner_id not in scope:
                 raise errors.SenderNotAllowedError(
                     f"<{address}> belongs to an account outside the scope of the certificate"
                 )
 
-    async def _find_enabled(self, name: str) -> str:
+    async def _is_foreign_alias(self, address: str) -> bool:
+        """Return whether an address is an alias that only shares its local part with an account.
+
+        Without the setting `domains`, the account "anna" counts as the owner of an alias anna@ in
+        any domain if that has no local target.
+        """
+        if self._resolver.domains:
+            return False
+        directory = self._resolver.create_directory()
+        entry = await directory.find(MailAddress.parse(address))
+        if entry is None or entry.is_account:
+            return False
+        try:
+            route = await self._resolver.find_route(address)
+        except ExternalTargetError:
+            return True
+        return not route.account_ids
+
+    async def _find_enabled(self, name: str, account: Account | None = None) -> str:
         """Return the current ID of an account that may have been renamed since it sent the mail."""
-        account = await read_account(self._client, name)
+        account = account or await read_account(self._client, name)
         if account is None and (new_name := await self._resolver.find_login_account(name)):
             account = await read_account(self._client, new_name)
         if account is None:

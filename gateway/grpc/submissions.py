@@ -38,9 +38,8 @@ class SubmissionServicer:
     ) -> pb.SendMessageResponse:
         """Accept a message for sending."""
         _check_permissions(request, call)
-        is_limited = call.caller is not None and call.caller.accounts.is_limited
         async with self._limit_memory(request):
-            return await self._submitter.send(request, call.allows_account if is_limited else None)
+            return await self._submitter.send(request, call.scope)
 
     async def SaveDraft(
         self, request: pb.SaveDraftRequest, call: GatewayCall

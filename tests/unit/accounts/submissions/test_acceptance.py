@@ -274,3 +274,32 @@ def test_a_full_disk_accepts_the_status_of_many_recipients() -> None:
     assert adds_data(command)
     change.if_object.modseq = 1
     assert not adds_data(command)
+
+
+async def test_a_bare_name_receives_only_in_local_domains(site: SendingSite) -> None:
+    """The reserved domains are local, and a mistyped user in them is reported as unknown."""
+    await site.client.create_account("zoe")
+    gateway = site.make_gateway(has_relay=False)
+    to = ["zoe@localhost", "zoe@example.net", "zoe@remote.test", "zeo@localhost"]
+    response = await gateway.send(build_request(account_id="zoe", rcpt_to=to))
+    assert list_states(response.submission) == ["QUEUED", "QUEUED", "FAILED", "FAILED"]
+    with pytest.raises(errors.RelayNotConfiguredError, match="unknown user"):
+        await gateway.send(build_request(rcpt_to=["zeo@example.org"]))
+
+
+async def test_a_burst_is_served_in_order(
+    site: SendingSite, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The first calls of a burst finish before the last ones cause any work."""
+    monkeypatch.setattr("mailraft.accounts.submissions.acceptance.CONCURRENT_SENDS_MAX", 1)
+    stored_counts = []
+
+    async def note_start(access: Any) -> None:
+        stored_counts.append(access.account.usage.messages)
+
+    monkeypatch.setattr(
+        "mailraft.accounts.submissions.access.AccountAccess.check_in_use", note_start
+    )
+    gateway = site.make_gateway()
+    await asyncio.gather(*(gateway.send(build_request()) for _ in range(3)))
+    assert stored_counts == [0, 1, 2]

@@ -21,6 +21,7 @@ from mailraft.common.errors import ClusterError
 from mailraft.v1 import common_pb2
 from mailraft.v1.rights_pb2 import Grant
 from mailraft.wire.server.access import Role
+from mailraft.wire.server.account_scope import AccountScope
 from mailraft.wire.submissions import LIMITS_DOCUMENT
 from sending_site import ANN, BOB, FIELDS, RAW, TOMORROW_MS, SendingSite, build_request, list_states
 
@@ -50,7 +51,7 @@ async def test_every_sender_address_is_checked(site: SendingSite) -> None:
     for values in cases:
         await site.send(**values)
     with pytest.raises(errors.SenderNotAllowedError, match="scope"):
-        await site.make_gateway().send(build_request(mail_from=BOB), lambda name: name == ANN)
+        await site.make_gateway().send(build_request(mail_from=BOB), AccountScope((ANN,)))
 
 
 async def test_locked_senders_are_refused(site: SendingSite) -> None:
@@ -141,3 +142,29 @@ async def test_certificates_cannot_bypass_the_checks(tmp_path: Path) -> None:
         cancelled = await sender.cancel_submission(BOB, sent.id)
         assert [each async for each in sender.list_submissions(BOB)] == [cancelled]
         assert list_states(await sender.get_submission(BOB, sent.id)) == ["CANCELLED"]
+
+
+async def test_a_bare_name_does_not_cover_the_addresses_of_others(site: SendingSite) -> None:
+    """Without local domains, an account has its name only where no account or alias has it."""
+    await site.client.create_account("ann")
+    await site.client.set_alias("ann@local.test", [BOB])
+    await site.client.set_alias("ann@away.test", ["zoe@remote.test"])
+    await site.client.set_alias("ann@own.test", ["ann"])
+    for domain in ("example.org", "local.test", "away.test"):
+        for user in ("ann", "Ann+x"):
+            with pytest.raises(errors.SenderNotAllowedError):
+                await site.send(account_id="ann", mail_from=f"{user}@{domain}")
+    for address in ("ann@own.test", "ann@unused.test"):
+        await site.send(account_id="ann", mail_from=address)
+
+
+async def test_a_certificate_sends_only_from_its_domains(site: SendingSite) -> None:
+    """Neither an alias nor a name without a domain leads out of the scope."""
+    await site.client.create_account("eva")
+    await site.client.set_alias("team@other.test", [ANN, BOB])
+    scope = AccountScope(("eva",), ("example.org",))
+    gateway = site.make_gateway()
+    for name, address in ((ANN, "team@other.test"), ("eva", "eva@other.test")):
+        with pytest.raises(errors.SenderNotAllowedError, match="scope"):
+            await gateway.send(build_request(account_id=name, mail_from=address), scope)
+        await gateway.send(build_request(account_id=name), scope)
