@@ -56,6 +56,7 @@ from mailraft.accounts.renaming.rights import copy_grants, transfer_rights
 from mailraft.accounts.renaming.settings import copy_settings
 from mailraft.accounts.shares.names import is_group_account
 from mailraft.accounts.shares.pointers import follow_renames
+from mailraft.accounts.submissions.history import preserve_floor
 from mailraft.client import AsyncClient, Consistency
 from mailraft.common.progress import ProgressBar
 from mailraft.v1 import account_pb2
@@ -325,8 +326,10 @@ class AccountRename:
     # ---- Up to the commit point ------------------------------------------------------------------
 
     async def _transfer(self, copy: account_pb2.Account) -> None:
-        await self._read_source()
+        source = await self._read_source()
         source_client = self._client.for_incarnation(self.old, self._incarnation)
+        if self._level >= feature_levels.SUBMISSIONS:
+            await preserve_floor(source_client, source)
         with AccountMirror(
             source_client, self.old, copy, on_progress=self._advance, operator=self._operator
         ) as mirror:

@@ -15,8 +15,11 @@ async def check_operator(client: AsyncClient, operator: AsyncClient, name: str) 
     """Raise ClusterError if an account has passwords or submissions that `operator` cannot copy."""
     if await export_passwords(client, operator, name):
         return
-    async with aclosing(client.list_documents(name, submissions.PREFIX, page_size=1)) as listing:
-        if await anext(listing, None) is None:
+    async with aclosing(client.list_documents(name, submissions.PREFIX, page_size=2)) as listing:
+        async for each in listing:
+            if submissions.is_submission_document(each.name):
+                break
+        else:
             return
     try:
         await operator.export_passwords(name)  # This tests for the role without writing anything.

@@ -227,10 +227,12 @@ class Submitter:
         )
         item.keywords.append("$seen")
         item.internal_time_ms = record.created_ms
+        key = (access.account_id, access.account.incarnation)
+        counter = self._counters.setdefault(key, SendingCounter())
         append = delivery_pb2.AppendMessagesRequest(
             account_id=access.account_id,
             request_id=request.request_id,
-            write_options=await access.build_write_options(request.write_options),
+            write_options=await access.build_write_options(request.write_options, counter.policy),
             messages=[item],
             cause=change_pb2.CHANGE_CAUSE_SENT,
             replace_message_id=draft_id,
@@ -240,7 +242,6 @@ class Submitter:
         changes: list[DocumentChange] = [records.build_put(record), records.build_index_put(record)]
         changes += await prepare_entry(access.store, ref, record, message)
         write = partial(_write, access, append, changes)
-        counter = self._counters.setdefault((ref.account_id, ref.incarnation), SendingCounter())
         try:
             response = await counter.commit(access, record, write)
         except errors.LimitReachedError as error:

@@ -17,7 +17,7 @@ from mailraft.client.calls import to_mailbox_target
 from mailraft.client.ids import derive_named_id
 from mailraft.client.incarnations import get_incarnation
 from mailraft.client.paths import split_paths
-from mailraft.v1 import account_pb2, common_pb2, delivery_pb2
+from mailraft.v1 import account_pb2, cluster_pb2, common_pb2, delivery_pb2
 from mailraft.wire import limits
 
 _CALL_DEADLINE_S: Final = 30.0
@@ -145,9 +145,11 @@ class AccountAccess:
         )
         return delivery_pb2.AppendItem(blob_id=blob_id)
 
-    async def build_write_options(self, asked: common_pb2.WriteOptions) -> common_pb2.WriteOptions:
+    async def build_write_options(
+        self, asked: common_pb2.WriteOptions, policy: cluster_pb2.LevelPolicy | None = None
+    ) -> common_pb2.WriteOptions:
         """Return the caller's options without its principal, for a write whose result is needed."""
-        ack = asked.ack or (await self.store.cluster_map()).policy.default_ack
+        ack = asked.ack or (policy or (await self.store.cluster_map()).policy).default_ack
         if ack == common_pb2.ACK_LEVEL_ACCEPTED:
             ack = common_pb2.ACK_LEVEL_QUORUM
         return common_pb2.WriteOptions(

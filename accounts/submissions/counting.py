@@ -24,7 +24,7 @@ from mailraft.accounts.submissions.limits import USAGE_DOCUMENT, SendingLimits, 
 from mailraft.client import Consistency, PutDocument, errors
 from mailraft.v1.cluster_pb2 import LevelPolicy
 from mailraft.v1.document_pb2 import Document
-from mailraft.wire.submissions import LIMITS_DOCUMENT
+from mailraft.wire.submissions import FLOOR_DOCUMENT, LIMITS_DOCUMENT
 
 _COMPANIONS_MAX: Final = 64
 _COUNTS: Final = "the count of sent mail"
@@ -43,8 +43,9 @@ class SendingAllowance:
     def __init__(
         self, access: AccountAccess, found: dict[str, Document], policy: LevelPolicy
     ) -> None:
+        self.policy = policy
         self._account = access.account
-        self._floor = found.get(history.FLOOR_DOCUMENT)
+        self._floor = found.get(FLOOR_DOCUMENT)
         self._limits = SendingLimits.decode(found.get(LIMITS_DOCUMENT)).resolve(policy)
         self.time_ms = now_ms()
         self._usage = SendingUsage(found.get(USAGE_DOCUMENT), self.time_ms)
@@ -53,7 +54,7 @@ class SendingAllowance:
     @classmethod
     async def read(cls, access: AccountAccess) -> SendingAllowance:
         """Read the current limits and counts."""
-        names = [USAGE_DOCUMENT, LIMITS_DOCUMENT, history.FLOOR_DOCUMENT]
+        names = [USAGE_DOCUMENT, LIMITS_DOCUMENT, FLOOR_DOCUMENT]
         policy = (await access.store.cluster_map()).policy
         found = await access.store.get_documents(
             access.account_id, names, consistency=Consistency.LEASE
@@ -77,6 +78,7 @@ class SendingCounter:
     """The submissions of one incarnation of an account that are about to commit."""
 
     def __init__(self) -> None:
+        self.policy: LevelPolicy | None = None  # Each write of the counts reads it anew.
         self._lock = asyncio.Lock()
         self._turns: list[_Turn] = []
         self._removals = 0
@@ -121,6 +123,7 @@ class SendingCounter:
         write: Callable[[Sequence[PutDocument]], Awaitable[_T]],
     ) -> _T:
         allowance = await SendingAllowance.read(access)
+        self.policy = allowance.policy
         allowance.admit(record)
         ids = {record.submission_id}
         companions = []

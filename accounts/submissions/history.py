@@ -1,8 +1,9 @@
 """Refuses the request IDs of which an account cannot know whether they were used.
 
 A missing record normally proves that a request is new. That does not hold for a request from before
-a restore, nor once the oldest records have been removed early. The floor is the latest time of a
-request ID for which that proof is lacking.
+a restore or a forced recovery, nor once the oldest records have been removed early. The floor is
+the latest time of a request ID for which that proof is lacking. A recreated account needs no floor,
+because its shard remembers the request IDs that were used under its name.
 """
 
 from __future__ import annotations
@@ -17,9 +18,9 @@ from mailraft.accounts.submissions import records
 from mailraft.client import AsyncClient, Consistency, DeleteDocument, PutDocument, errors
 from mailraft.v1.account_pb2 import Account
 from mailraft.v1.document_pb2 import Document
-from mailraft.wire import limits, submissions, tokens
+from mailraft.wire import limits, tokens
+from mailraft.wire.submissions import FLOOR_DOCUMENT
 
-FLOOR_DOCUMENT: Final = f"{submissions.PREFIX}floor"
 REMOVED_RECORDS_MAX: Final = 1_000
 
 
@@ -41,15 +42,39 @@ def check_request_time(request_ms: int) -> None:
 
 def check_floor(account: Account, floor: Document | None, request_ms: int) -> None:
     """Raise RequestIdTooOldError if a request that has no record may have been sent."""
-    floor_ms = int(floor.content) if floor else 0
-    restore_epoch, _ = tokens.decode_incarnation(account.incarnation)
-    if restore_epoch:  # This also covers the time until the restore has written the records.
-        floor_ms = max(floor_ms, account.created_time_ms)
-    if request_ms <= floor_ms:
+    if request_ms <= _select_latest(_decode_floor(floor), _compute_loss_time_ms(account)):
         raise errors.RequestIdTooOldError(
-            "the request_id is from before a restore of the account, or from before its oldest "
-            "submission, so it is unknown whether this message has been sent"
+            "the request_id is from before a restore or recovery of the account, or from before "
+            "its oldest submission, so it is unknown whether this message has been sent"
         )
+
+
+async def preserve_floor(client: AsyncClient, account: Account) -> None:
+    """Store the floor that an account will need under a new name, so that a rename copies it."""
+    floor_ms = _select_latest(_compute_loss_time_ms(account), account.predecessor_deleted_time_ms)
+    if floor_ms > now_ms() - limits.REQUEST_ID_WINDOW_MS:
+        await raise_floor(client, account.account_id, floor_ms)
+
+
+def _compute_loss_time_ms(account: Account) -> int:
+    """Return the time of the last cluster restore or forced recovery of an account, or 0."""
+    # The epoch is the second of the restore. Later accounts with the same name inherit it.
+    restore_epoch, _ = tokens.decode_incarnation(account.incarnation)
+    restored_ms = min(account.created_time_ms, (restore_epoch + 1) * 1000) if restore_epoch else 0
+    return _select_latest(restored_ms, account.recovered_time_ms)
+
+
+def _select_latest(*times_ms: int) -> int:
+    # A time from a clock that was far ahead must not block the account until then.
+    limit_ms = now_ms() + limits.REQUEST_ID_FUTURE_MS
+    return max((each for each in times_ms if each <= limit_ms), default=0)
+
+
+def _decode_floor(floor: Document | None) -> int:
+    try:
+        return _select_latest(int(floor.content)) if floor else 0
+    except ValueError:
+        raise errors.InternalError(f"the document {FLOOR_DOCUMENT} is damaged") from None
 
 
 async def raise_floor(client: AsyncClient, account_id: str, floor_ms: int) -> None:
@@ -60,7 +85,7 @@ async def raise_floor(client: AsyncClient, account_id: str, floor_ms: int) -> No
             account_id, [FLOOR_DOCUMENT], consistency=Consistency.LINEARIZABLE
         )
         stored = found.get(FLOOR_DOCUMENT)
-        if stored is None or int(stored.content) < floor_ms:
+        if stored is None or _decode_floor(stored) < floor_ms:
             etag = stored.etag if stored else None
             put = PutDocument(FLOOR_DOCUMENT, b"%d" % floor_ms, if_etag=etag, if_absent=not etag)
             await client.write_documents(account_id, [put])

@@ -40,10 +40,6 @@ class GatewayCall:
         """The accounts that the caller's certificate allows."""
         return ALL if self.caller is None else self.caller.accounts
 
-    def allows_account(self, account_id: str) -> bool:
-        """Return whether an account is within the scope of the caller's certificate."""
-        return account_id in self.scope
-
 
 class DelegatingClient(AsyncClient):
     """A client with the listener's certificate, which can make unary calls for a caller."""

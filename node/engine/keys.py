@@ -134,6 +134,7 @@ SHARD_RECORD = _SHARD + b"\x01"  # The engine writes this row with every applied
 SHARD_ROWS = _SHARD  # All account rows sort before this key.
 SHARD_CLOCK = _SHARD + b"\x04"  # The state machine's clock and its request count.
 CLOCK_HISTORY = SHARD_CLOCK + b"\x01"  # The jumps and rewinds of that clock.
+RECOVERY_TIME = SHARD_CLOCK + b"\x02"  # A ClockRecord with the time of the last forced recovery.
 SPLIT = _SHARD + b"\x20"  # The slots that the shard owns, and the progress of a split.
 
 _ACCOUNT, _MAILBOX, _NAME, _ROLE, _MESSAGE, _UID, _CHANGE, _ACCESS, _RECEIVED, _THREAD = range(

@@ -34,6 +34,17 @@ def compute_effects(view: View, floor: int) -> tuple[Effect, ...]:
     return (*counters, *forced_recovery.end_history(view))
 
 
+def record_recovery(time_ms: int) -> Effect:
+    """Return the write that tells gateways until when submissions may have been lost."""
+    record = record_pb2.ClockRecord(format=rules.FORMAT, clock_ms=time_ms)
+    return Put(keys.RECOVERY_TIME, record.SerializeToString(deterministic=True))
+
+
+def read_recovery_time_ms(view: View) -> int:
+    """Return the time of the shard's last forced recovery, or 0 if none is recorded."""
+    return record_pb2.ClockRecord.FromString(view.get(keys.RECOVERY_TIME) or b"").clock_ms
+
+
 def _renumber_rows(view: View, floor: int) -> Iterator[tuple[bytes, bytes]]:
     start = b""
     while True:

@@ -9,6 +9,7 @@ never removed.
 from __future__ import annotations
 
 import logging
+import time
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from functools import partial
@@ -37,6 +38,7 @@ from mailraft.node.mailstore.machine import MailStateMachine
 from mailraft.node.mailstore.splits import ownership
 from mailraft.node.replica.shard import Leadership, Replica
 from mailraft.node.runtime.loop import Runtime, now_s
+from mailraft.wire import feature_levels
 
 log = logging.getLogger(__name__)
 
@@ -150,6 +152,8 @@ class ReplicaManager:
         effects = (
             renumber.compute_effects(self._store.view(group), first) if group != META_GROUP else ()
         )
+        if group != META_GROUP and self._view.feature_level >= feature_levels.SUBMISSIONS:
+            effects = (*effects, renumber.record_recovery(time.time_ns() // 1_000_000))
         applied = ApplyWrite(group, first, stored.hard_state.term + 1, effects)
         self._store.write([*forcing.build_writes(group, stored), applied])
         self._open(group, replica)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 
 from mailraft.internal.v1 import command_pb2
+from mailraft.node.mailstore import renumber
 from mailraft.node.mailstore.accounts.account_change import account_key_prefix
 from mailraft.node.mailstore.accounts.accounts import INBOX
 from mailraft.node.mailstore.errors import MailstoreError
@@ -120,6 +121,7 @@ class AccountHandler:
         account, view = convert.to_account(account_id, record), replica.view
         account.predecessor_deleted_time_ms = queries.deletion_time_ms(view, account_id)
         account.last_login_time_ms = logins.get_last_login_ms(view, account_id)
+        account.recovered_time_ms = renumber.read_recovery_time_ms(view)
         documents.add_summary(account, view, record)
         account.grants = grants.read_summary(view, account_key_prefix(account_id)).grants
         return account, convert.to_state_token(record)

@@ -20,7 +20,7 @@ from mailraft.node.replica.shard import Replica
 from mailraft.node.services import convert, validate
 from mailraft.node.services.base import HandlerCall
 from mailraft.v1 import common_pb2
-from mailraft.wire import errors, feature_levels
+from mailraft.wire import errors, feature_levels, submissions
 
 
 def attach(
@@ -120,6 +120,8 @@ def _build_retries(
     command: command_pb2.Command, reply: command_pb2.Reply
 ) -> Iterator[tuple[int, command_pb2.Command]]:
     """Yield each command that needs a replacement request id, with its recipient's index."""
+    if any(each.name.startswith(submissions.PREFIX) for each in command.append.document_changes):
+        return  # Deleting an account does not undo the sending of its mail.
     is_delivery = reply.HasField("deliver")
     recipient_replies: Sequence[command_pb2.RecipientReply | command_pb2.Reply]
     recipient_replies = reply.deliver.recipients[:] if is_delivery else [reply]

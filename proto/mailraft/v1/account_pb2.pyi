@@ -140,6 +140,7 @@ class Account(_message.Message):
     DISABLED_FIELD_NUMBER: _builtins.int
     LAST_LOGIN_TIME_MS_FIELD_NUMBER: _builtins.int
     GRANTS_FIELD_NUMBER: _builtins.int
+    RECOVERED_TIME_MS_FIELD_NUMBER: _builtins.int
     account_id: _builtins.str
     """Chosen by the caller at creation, and immutable. See common.proto for the format."""
     etag: _builtins.str
@@ -181,6 +182,10 @@ class Account(_message.Message):
     """
     grants: _builtins.int
     """Output only. The number of grants (see rights.proto). Set only by GetAccount and LookUpName."""
+    recovered_time_ms: _builtins.int
+    """Output only, in GetAccount. The time of the last forced recovery of the account's shard, which
+    may have lost earlier writes, or 0. It is recorded from feature level 6.
+    """
     @_builtins.property
     def quota(self) -> Global___Quota:
         """The storage limits. If absent, there are none."""
@@ -224,10 +229,11 @@ class Account(_message.Message):
         disabled: _builtins.bool = ...,
         last_login_time_ms: _builtins.int = ...,
         grants: _builtins.int = ...,
+        recovered_time_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["quota", b"quota", "usage", b"usage"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["account_id", b"account_id", "attributes", b"attributes", "created_time_ms", b"created_time_ms", "disabled", b"disabled", "document_collections", b"document_collections", "documents", b"documents", "documents_etag", b"documents_etag", "etag", b"etag", "grants", b"grants", "highest_modseq", b"highest_modseq", "incarnation", b"incarnation", "last_login_time_ms", b"last_login_time_ms", "mailboxes", b"mailboxes", "predecessor_deleted_time_ms", b"predecessor_deleted_time_ms", "quota", b"quota", "undelete_window_ms", b"undelete_window_ms", "usage", b"usage"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["account_id", b"account_id", "attributes", b"attributes", "created_time_ms", b"created_time_ms", "disabled", b"disabled", "document_collections", b"document_collections", "documents", b"documents", "documents_etag", b"documents_etag", "etag", b"etag", "grants", b"grants", "highest_modseq", b"highest_modseq", "incarnation", b"incarnation", "last_login_time_ms", b"last_login_time_ms", "mailboxes", b"mailboxes", "predecessor_deleted_time_ms", b"predecessor_deleted_time_ms", "quota", b"quota", "recovered_time_ms", b"recovered_time_ms", "undelete_window_ms", b"undelete_window_ms", "usage", b"usage"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -150,7 +150,7 @@ async def test_the_scope_reaches_the_servicer(
         call = servicer.calls[-1]
         assert str(call.caller) == "service/desk"
         assert call.caller.permissions == {"send"}
-        assert list(filter(call.allows_account, ["x@a.org", "x@b.org", "t-1"])) == [
+        assert [each for each in ("x@a.org", "x@b.org", "t-1") if each in call.scope] == [
             "x@a.org",
             "t-1",
         ]

@@ -125,6 +125,8 @@ async def test_a_forced_replica_serves_its_data_and_accepts_writes(
     assert await count_messages(nodes) == 10
     async with nodes.client() as mail:
         await deliver(mail, 2)
+        account = await mail.get_account("alice")
+        assert account.recovered_time_ms > account.created_time_ms
     await nodes.stop(1)
     await nodes.start(1)
     await wait_until(lambda: nodes.leader == 1)

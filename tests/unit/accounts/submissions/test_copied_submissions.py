@@ -7,6 +7,9 @@ from pathlib import Path
 
 import pytest
 
+from api_site import run_api_site
+from mailraft.accounts.queue.entries import now_ms
+from mailraft.accounts.renaming.account import rename_account
 from mailraft.accounts.renaming.protocol import AccountRename
 from mailraft.client import MailboxRole, errors
 from mailraft.client.ids import request_ids
@@ -18,6 +21,7 @@ from mailraft.cluster.backup.restoring.restore import (
     restore_account,
     restore_cluster,
 )
+from mailraft.node.mailstore import renumber
 from mailraft.wire.credentials import Insecure
 from sending_site import ANN, BOB, TOMORROW_MS, SendingSite, list_states, run_sending_site
 
@@ -100,3 +104,56 @@ async def test_the_restore_of_a_cluster(site: SendingSite, tmp_path: Path) -> No
         assert (await new.count(), await new.count(BOB)) == ((1, 0), (0, 0))
         await new.send()
         assert await new.count() == (2, 1)
+        await AccountRename(new.client, BOB, AMY).run()
+        with pytest.raises(errors.RequestIdTooOldError):
+            await new.send(account_id=AMY, request_id=request_id)
+
+
+def make_request_id(age_ms: int) -> bytes:
+    """Return a new request ID of a caller whose clock is behind."""
+    return (now_ms() - age_ms).to_bytes(6) + request_ids.next()[6:]
+
+
+async def test_a_recreated_account_refuses_only_used_requests(site: SendingSite) -> None:
+    """The caller's clock does not matter, and the refusal outlasts a rename."""
+    used = [make_request_id(60_000), make_request_id(-60_000)]
+    for request_id in used:
+        await site.send(request_id=request_id)
+    await site.client.delete_account(ANN, force=True)
+    await site.client.create_account(ANN)
+    for request_id in used:
+        with pytest.raises(errors.RequestIdReusedError):
+            await site.send(request_id=request_id)
+    await site.send(request_id=make_request_id(60_000))
+    await AccountRename(site.client, ANN, AMY).run()
+    with pytest.raises(errors.RequestIdTooOldError):
+        await site.send(account_id=AMY, request_id=used[0])
+    assert await site.count(AMY) == (1, 1)
+
+
+async def test_a_forced_recovery_refuses_earlier_requests(
+    site: SendingSite, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A request from after the recovery is accepted, even if it precedes a rename."""
+    recovered_ms = now_ms() - 120_000
+    lost = make_request_id(180_000)
+    with monkeypatch.context() as patch:
+        patch.setattr(renumber, "read_recovery_time_ms", lambda _: recovered_ms)
+        with pytest.raises(errors.RequestIdTooOldError):
+            await site.send(request_id=lost)
+        await AccountRename(site.client, ANN, AMY).run()
+    with pytest.raises(errors.RequestIdTooOldError):
+        await site.send(account_id=AMY, request_id=lost)
+    await site.send(account_id=AMY, request_id=make_request_id(60_000))
+
+
+async def test_a_service_renames_a_recreated_account(tmp_path: Path) -> None:
+    """Carrying the floor does not require the admin certificate."""
+    async with run_api_site(tmp_path, gateways=0) as api:
+        service = api.connect("client")
+        await service.create_account(ANN)
+        await service.delete_account(ANN)
+        await service.create_account(ANN)
+        await rename_account(service, ANN, AMY)
+        await rename_account(service, AMY, BOB)
+        assert await service.get_documents(BOB, ["$submissions/floor"])

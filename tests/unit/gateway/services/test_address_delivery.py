@@ -7,6 +7,7 @@ import pytest
 from mailraft.accounts.administration import domains
 from mailraft.accounts.administration.context import AdminContext
 from mailraft.accounts.administration.forwarding import set_forwarding
+from mailraft.accounts.renaming.protocol import AccountRename
 from mailraft.accounts.scripts.store import AccountScripts
 from mailraft.client import Consistency, errors
 from mailraft.client.ids import request_ids
@@ -174,3 +175,17 @@ async def test_the_largest_message_is_delivered(site, connect_service):
     assert (await desk.get_account(ANNA)).usage.bytes > len(raw)
     with pytest.raises(errors.MessageTooLargeError):
         await desk.deliver_to_addresses(raw + bytes(1000), ANNA)
+
+
+async def test_a_rename_loses_no_delivery(site, admin):
+    """Mail for either name arrives once, during the rename and after it."""
+    new = "anne@example.org"
+    await site.start_gateway()
+    await AccountRename(admin, ANNA, new).prepare()
+    for address in (ANNA, new):
+        [result] = await admin.deliver_to_addresses(RAW + address.encode(), address)
+        assert result.status == pb.ADDRESS_STATUS_DELIVERED
+    await AccountRename(admin, ANNA, new).run()
+    [result] = await admin.deliver_to_addresses(RAW, ANNA)
+    assert [each.account_id for each in result.destinations] == [new]
+    assert await count_messages(admin, new) == [3]
