@@ -60,7 +60,8 @@ class DeliverToAddressesRequest(_message.Message):
     RAW_FIELD_NUMBER: _builtins.int
     request_id: _builtins.bytes
     """A call with the same request_id, sender and raw stores and forwards nothing twice, even if it
-    has other recipients. With another sender or raw, it delivers another message.
+    has other recipients. With another sender or raw, it delivers another message. As with LMTP,
+    an account that was renamed between the two calls receives a second copy.
     """
     sender: _builtins.str
     """The envelope sender without angle brackets, which is not verified. If it is empty, no automatic
