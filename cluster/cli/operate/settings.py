@@ -138,7 +138,7 @@ SETTINGS = (
     ),
     ClusterSetting(
         "purge_when_full",
-        "whether a full disk purges expunged mail early",
+        "whether a full disk purges expunged mail",
         _format_flag,
         _parse_flag,
     ),

@@ -182,9 +182,11 @@ async def test_move_outage_and_recall(site: ColdSite) -> None:
     empty: dict[str, bytes] = {}
     site.buckets = dict.fromkeys(site.buckets, empty)
     await site.run("cold enable --after 1d --force --dry-run")
-    assert not empty
+    # The leader may renew its claim in the background.
+    assert not [name for name in empty if "/claims/" not in name]
     await site.run("cold enable --after 1d --force")
-    assert list(empty) == [f"{site.map.cluster_id}/accepted"]
+    written = [name for name in empty if "/claims/" not in name]
+    assert written == [f"{site.map.cluster_id}/accepted"]
     site.buckets = dict.fromkeys(site.buckets, site.objects)
     await site.run("cold pause")
     site.key_file(3).unlink()
