@@ -88,15 +88,15 @@ class NewNameCheck:
 
     async def _load(self, entry: DirectoryEntry) -> AliasReferences:
         """Add the related names to the directory, and return the related alias targets."""
-        if not self._searches:
-            async with asyncio.timeout(SEARCH_TIMEOUT_S):
-                await search.require_unlimited_scope(self._client)
         self._searches += 1
         if self._searches <= SEARCHED_NAMES_MAX:
             # A server before 0.6.0 cannot search, and a gateway's certificate may only list.
-            with suppress(errors.UnimplementedError, errors.PermissionDeniedError):
+            with suppress(errors.UnimplementedError, errors.MethodNotAllowedError):
                 async with asyncio.timeout(SEARCH_TIMEOUT_S):
-                    return await self._search(entry)
+                    references = await self._search(entry)
+                    if self._searches == 1:
+                        await search.require_unlimited_scope(self._client)
+                    return references
         entries = await list_entries(self._client)
         self._directory.complete(entries)
         self._references = AliasReferences(self._client, entries, self._table)
