@@ -5,7 +5,8 @@ from __future__ import annotations
 import functools
 import json
 import os
-from collections.abc import Iterator
+import re
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from statistics import mean
 
@@ -16,6 +17,7 @@ from bench.figures import ROOT
 # run under another release of mailraft, whose corpus reader has a different interface.
 FILE_VARIABLE = "BENCH_MESSAGES_FILE"
 _FIRST_LINE = b"Received: by compare with number %d\r\n"
+_SENDER = re.compile(rb"(?im)^From:.*[a-z]{3}")
 MIN_BYTES, MAX_BYTES = 1024, 16 * 1024
 SHARED_CORPUS = Path(os.environ.get("CORPUS") or ROOT.parent / "shared" / "corpus")
 # The messages of a large mailbox are numbered from here, so that they differ from all others.
@@ -34,10 +36,18 @@ def load() -> list[bytes]:
     return [raw for raw in messages if MIN_BYTES <= len(raw) <= MAX_BYTES]
 
 
-def describe() -> str:
+def load_indexable() -> list[bytes]:
+    """Return the messages with a sender. Xapian has no document for a message without any text."""
+    return [raw for raw in load() if _SENDER.search(raw.partition(b"\r\n\r\n")[0])]
+
+
+def describe(messages: Sequence[bytes] = ()) -> str:
     """Name the source of the messages, because the figures depend on it."""
     source = "the corpus of real mail" if SHARED_CORPUS.exists() else "tests/data"
-    return f"{len(load()):,} distinct messages from {source}, {mean_bytes():,.0f} bytes on average"
+    count = len(messages or load())
+    return (
+        f"{count:,} distinct messages from {source}, {mean_bytes(messages):,.0f} bytes on average"
+    )
 
 
 def batch_large_mailbox(size: int) -> Iterator[list[bytes]]:
@@ -47,14 +57,14 @@ def batch_large_mailbox(size: int) -> Iterator[list[bytes]]:
         yield [source.next()[2] for _ in range(min(BATCH, size - first))]
 
 
-def dump(path: Path) -> None:
-    """Write the benchmark messages to a file that a worker process can load."""
-    path.write_text(json.dumps([raw.decode("latin-1") for raw in load()]), "ascii")
+def dump(path: Path, messages: Sequence[bytes] = ()) -> None:
+    """Write some messages, by default all, to a file that a worker process can load."""
+    path.write_text(json.dumps([raw.decode("latin-1") for raw in messages or load()]), "ascii")
 
 
-def mean_bytes() -> float:
+def mean_bytes(messages: Sequence[bytes] = ()) -> float:
     """Return the mean size of the benchmark messages, including the added header field."""
-    return mean(len(raw) + len(_FIRST_LINE % 10_000) for raw in load())
+    return mean(len(raw) + len(_FIRST_LINE % 10_000) for raw in messages or load())
 
 
 def _crlf(raw: bytes) -> bytes:

@@ -89,7 +89,7 @@ async def measure(server: PeerServer, workload: str, scale: ComparisonScale) -> 
         stack.push_async_callback(server.stop)
         stack.push_async_callback(worker.stop)
         await server.start(directory)
-        await worker.start()
+        await worker.start(message_source.load_indexable())
         await worker.open(server.address, Fill(accounts=scale.accounts))
         # The first message of an account creates its files and its index, which is not measured.
         stored = await worker.run_units(workload, scale.accounts)
@@ -233,7 +233,7 @@ def publish(results: Results) -> None:
 def main(arguments: Sequence[str]) -> int:
     """Run the benchmark, and return 1 if a system could not be measured or verified."""
     options = parse_arguments(arguments)
-    results = Results(options.scale, message_source.describe())
+    results = Results(options.scale, message_source.describe(message_source.load_indexable()))
     for workload, name in options.measurements:
         server = create_server(name, workload, options)
         if missing := server.missing():

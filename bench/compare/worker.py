@@ -56,10 +56,13 @@ class Worker:
         self._process: asyncio.subprocess.Process | None = None
         self.workloads: list[str] = []
 
-    async def start(self) -> None:
-        """Start the worker, and learn which workloads it offers. This needs no server yet."""
+    async def start(self, messages: Sequence[bytes] = ()) -> None:
+        """Start the worker, and learn which workloads it offers. This needs no server yet.
+
+        The worker sends `messages`, or by default all benchmark messages.
+        """
         with tempfile.NamedTemporaryFile(prefix="mailraft-messages-") as file:
-            await asyncio.to_thread(message_source.dump, Path(file.name))
+            await asyncio.to_thread(message_source.dump, Path(file.name), messages)
             self._process = await asyncio.create_subprocess_exec(
                 *(self._python, "-m", "bench.compare.worker", self._peer),
                 cwd=ROOT,

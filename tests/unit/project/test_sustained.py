@@ -56,6 +56,13 @@ async def test_deliveries_reach_every_account(monkeypatch):
     assert len({each.args[1][0] for each in connection.send.call_args_list}) == 200
 
 
+def test_messages_without_a_sender_are_left_out(monkeypatch):
+    """A message that may have nothing to index would make a complete index look incomplete."""
+    messages = [b"From: ann@example.org\r\n\r\n", b"Content-Type: image/png\r\n\r\nFrom: nobody"]
+    monkeypatch.setattr(message_source, "load", lambda: messages)
+    assert message_source.load_indexable() == messages[:1]
+
+
 def test_ratios_include_deferred_work():
     """A system that works for another minute has half the rate. An unfinished round is ignored."""
     slices = {"lmtp32": {"mailraft": [build_run(0), build_run(9)], "dovecot": [build_run(60)]}}
