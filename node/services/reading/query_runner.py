@@ -143,6 +143,7 @@ class QueryRunner:
         mailboxes = _list_readable(snapshot)
         if is_self_contained:
             mailboxes = None  # The account's own index is faster to load, because it has a file.
+        has_progressed = False
         try:
             with self.cache.use(prefix, messages, definition, mailboxes) as index:
                 async with asyncio.timeout(call.deadline_s - call.node.now_s()):
@@ -154,11 +155,15 @@ class QueryRunner:
                                     result = await self._scheduler.run(work, view, call)
                         if result is not None:
                             return result
+                        has_progressed = True
                         if call.node.now_s() >= until_s:
                             raise ListIncompleteError
                         await asyncio.sleep(0)
                         await self._scheduler.wait_for_slice(call)
         except (TimeoutError, errors.DeadlineExceededError):
+            # A turn can outlast the reserve. Without progress, the caller would continue forever.
+            if has_progressed and math.isfinite(until_s):
+                raise ListIncompleteError from None
             raise errors.DeadlineExceededError(
                 "the result is still being computed; repeat the call, which continues the work, "
                 "or set a longer deadline",

@@ -53,6 +53,8 @@ TEXTS_MAX = 100
 TEXTS_MAX_BYTES = 4 * 1024 * 1024
 # This much of a call's deadline is reserved for sending the response.
 REPLY_RESERVE_S = 0.5
+# A sorted page is empty until its list is complete, so it reserves at most this share of its time.
+REPLY_RESERVE_SHARE = 0.25
 # A `uids_only` search continues for at most this long and over at most this many messages.
 UIDS_S, UIDS_MAX = 0.5, 100_000
 # The maximum number of UID ranges that are scanned separately, because a search cannot yield
@@ -174,7 +176,8 @@ class SearchHandler:
                 query.mailbox, mailbox, serialized, tuple(sort), query.collapse
             )
             read = partial(_read_list_page, request, positions, position)
-            until_s = call.deadline_s - REPLY_RESERVE_S
+            remaining_s = call.deadline_s - call.node.now_s()
+            until_s = call.deadline_s - min(REPLY_RESERVE_S, REPLY_RESERVE_SHARE * remaining_s)
             try:
                 page = await self._runner.read_list(
                     request.account_id, snapshot, definition, read, call, until_s

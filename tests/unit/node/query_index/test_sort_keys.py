@@ -6,6 +6,7 @@ import random
 from dataclasses import astuple
 from datetime import UTC, datetime
 
+import grpc
 import numpy as np
 import pytest
 import xxhash
@@ -219,6 +220,7 @@ async def test_page_tokens_are_those_of_0_6_0(node):
 async def test_a_slow_sorted_search_returns_empty_pages(node, monkeypatch):
     """A search that cannot complete its list before the deadline continues on the next page."""
     monkeypatch.setattr(search, "REPLY_RESERVE_S", 3600)
+    monkeypatch.setattr(search, "REPLY_RESERVE_SHARE", 1)
     monkeypatch.setattr(query_runner, "TURN_ROWS", 1)
     request = search_pb2.SearchMessagesRequest(
         account_id=ACCOUNT, sort=[BY_SUBJECT], filter=in_body("text")
@@ -267,3 +269,57 @@ async def test_a_bad_imap_sort_is_rejected(node):
             await sort_uids(node, uids, *keys)
     with pytest.raises(errors.UidValidityMismatchError):
         await node.mail.sort_uids(ACCOUNT, "INBOX", [1], [("TO", False)], uid_validity=1)
+
+
+async def test_an_imap_sort_omits_a_message_that_leaves_during_the_call(node, monkeypatch):
+    """An expunged row gets no key, so it would otherwise be sorted to the front."""
+    read_table = query_runner.QueryRunner.read_table
+
+    async def expunge_and_read(*arguments, **options):
+        await node.mail.expunge_messages(ACCOUNT, node.ids[1:2])
+        return await read_table(*arguments, **options)
+
+    monkeypatch.setattr(query_runner.QueryRunner, "read_table", expunge_and_read)
+    assert await sort_uids(node, [1, 2, 3], "SUBJECT") == [3, 1]
+
+
+async def test_a_short_deadline_does_not_empty_a_sorted_page(node, monkeypatch):
+    """A search gets several turns even if its deadline is shorter than the usual reserve."""
+    monkeypatch.setattr(search, "REPLY_RESERVE_S", 3600)
+    get_path(node).unlink()
+    page = await node.mail.search_messages(ACCOUNT, sort=[BY_SUBJECT], deadline_s=30)
+    assert [each.id for each in page.messages] == node.ids[::-1]
+
+
+async def test_a_turn_that_misses_the_deadline_ends_a_sorted_page(node, monkeypatch):
+    """Only a call without progress fails, so a caller never follows empty pages forever."""
+    decide = query_runner.QueryRunner._decide
+    turns = [decide]
+
+    def decide_once(*arguments):
+        if not turns:
+            raise TimeoutError
+        return turns.pop()(*arguments)
+
+    monkeypatch.setattr(query_runner, "TURN_ROWS", 1)
+    monkeypatch.setattr(query_runner.QueryRunner, "_decide", decide_once)
+    request = search_pb2.SearchMessagesRequest(
+        account_id=ACCOUNT, sort=[BY_SUBJECT], filter=in_body("text")
+    )
+    page = await node.stub.SearchMessages(request)
+    assert page.next_page_token
+    assert not page.messages
+    request.page_token = page.next_page_token
+    assert await node.stub.SearchMessages(request).code() is grpc.StatusCode.DEADLINE_EXCEEDED
+
+
+async def test_the_text_of_a_deleted_mailbox_is_erased(node):
+    """The messages of a deleted mailbox are expunged and purged by the housekeeper."""
+    mailbox = await node.mail.create_mailbox(ACCOUNT, "Old")
+    await node.mail.move_messages(ACCOUNT, node.ids[1:2], source="INBOX", to=mailbox.id)
+    await node.mail.delete_mailbox(ACCOUNT, mailbox.id, force=True)
+    for _ in range(2):
+        await node.advance_clock(2 * UNDELETE_WINDOW_MS)
+        await node.server.table_saver.eraser.run_round()
+    assert b"secret" not in read_files(node)
+    assert b"zebra" in read_files(node)
