@@ -161,7 +161,10 @@ class _PolledCall:
         self._status_details = details
 
     async def read(self) -> Any:
-        """Return the next serialized request, or grpc.aio.EOF after the last one."""
+        """Return the next serialized request, or grpc.aio.EOF after the last one.
+
+        The core also reports EOF if the client cancels, so a handler must check an upload's size.
+        """
         operation = cygrpc.ReceiveMessageOperation(_NO_FLAGS)
         await self._execute("read", [operation])
         message = operation.message()
@@ -277,7 +280,7 @@ class _PolledCall:
     def _on_complete(self, direction: str, completed: asyncio.Future[None], event: Any) -> None:
         self._pending.remove(direction)
         if not event.success:
-            self.cancel()  # A failed read must not look like the regular end of an upload.
+            self.cancel()  # The core may report the cancellation of the call only later.
         if not completed.done():
             completed.set_result(None)
 

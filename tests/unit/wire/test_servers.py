@@ -268,6 +268,24 @@ async def test_a_handler_that_cancels_itself_ends_the_call(serve):
 
 
 @only_polled
+async def test_a_failed_write_cancels_the_handler(serve, monkeypatch):
+    """The core can report a failed operation before it reports the cancellation of the call."""
+    monkeypatch.setattr(polled._PolledCall, "_on_close", lambda *_: None)
+    started = asyncio.Future()
+
+    async def flood(_request, context):
+        started.set_result(asyncio.current_task())
+        for _ in range(16):
+            await context.write(ABOVE_THE_WINDOW)
+
+    call = (await serve(flood, "unary_stream")).call(b"")
+    handler_task = await started
+    call.cancel()
+    await asyncio.wait([handler_task])
+    assert handler_task.cancelled()
+
+
+@only_polled
 async def test_a_second_pending_read_does_not_reach_the_core(serve):
     """The core would reject the read and never free the call."""
 

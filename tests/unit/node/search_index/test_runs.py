@@ -137,3 +137,19 @@ async def test_indexing_on_demand(node):
     assert await node.index.fill() == 1
     assert b"secret" not in node.read_index_text()
     assert node.read_metric("pending_accounts") == 0
+
+
+async def test_an_account_that_is_queued_during_the_planning_opens_no_run(node, monkeypatch):
+    """The planned run is outdated, and would keep the account pending after its update."""
+    run_work = node.index._run
+
+    async def plan_and_deliver(shard, work):
+        planned = await run_work(shard, work)
+        monkeypatch.setattr(node.index, "_run", run_work)
+        await node.append([APPLE] * runs.RUN_MESSAGES)
+        node.index._queue_changed()
+        return planned
+
+    monkeypatch.setattr(node.index, "_run", plan_and_deliver)
+    assert await deliver(node) == 1 + runs.RUN_MESSAGES
+    assert await read_state(node) == "ready"
