@@ -114,7 +114,8 @@ async def probe_rpc(
     """Send a request; return "OK" if a response arrives, otherwise the status code and details."""
     untyped: Any = channel
     aio: Any = grpc.aio  # the type stubs do not declare EOF
-    call = untyped.stream_stream(path)(iter([request]), timeout=within_s, metadata=metadata)
+    # With a stream of requests, grpc.aio loses the status of a call that is refused during a write.
+    call = untyped.unary_stream(path)(request, timeout=within_s, metadata=metadata)
     try:
         if await call.read() is not aio.EOF:
             return "OK"

@@ -208,7 +208,7 @@ async def test_concurrent_streams_are_limited(ports: ServingPorts, port: str) ->
         for each in streams:
             await each.write(request.SerializeToString())
             assert await each.read()
-        one_more = channel.stream_stream(WATCH)(iter([request.SerializeToString()]), timeout=5.0)
+        one_more = channel.unary_stream(WATCH)(request.SerializeToString(), timeout=5.0)
         rejection = await expect_error(one_more.read())
         assert isinstance(rejection, errors.OverloadedError)
         assert await channel.unary_unary(MAP)(b"", timeout=DEADLINE_S)

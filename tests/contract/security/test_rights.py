@@ -281,9 +281,9 @@ def test_a_query_that_waits_is_checked_again(owner, monkeypatch):
     """A query reads a later state than that of its admission, in which the right may be gone."""
     bob, read_table = owner.grant(owner.shared, "lr"), QueryRunner.read_table
 
-    async def revoke_and_read(*arguments):
+    async def revoke_and_read(*arguments, **options):
         await asyncio.to_thread(owner.grant, owner.shared, "")
-        return await read_table(*arguments)
+        return await read_table(*arguments, **options)
 
     monkeypatch.setattr(QueryRunner, "read_table", revoke_and_read)
     with pytest.raises(errors.MailboxNotFoundError):
