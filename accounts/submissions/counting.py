@@ -78,7 +78,7 @@ class SendingCounter:
     """The submissions of one incarnation of an account that are about to commit."""
 
     def __init__(self) -> None:
-        self.policy: LevelPolicy | None = None  # Each write of the counts reads it anew.
+        self.policy: LevelPolicy | None = None  # Each write of the counts reads it again.
         self._lock = asyncio.Lock()
         self._turns: list[_Turn] = []
         self._removals = 0

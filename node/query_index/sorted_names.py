@@ -65,10 +65,10 @@ class SortedNames:
             if not self._blocks or len(self._blocks[-1].names) >= _EXTENDED_BLOCK_NAMES:
                 self._blocks.append(_NameBlock([]))
             block = self._blocks[-1]
-            room = _EXTENDED_BLOCK_NAMES - len(block.names)
-            block.names += names[:room]
+            free_count = _EXTENDED_BLOCK_NAMES - len(block.names)
+            block.names += names[:free_count]
             self._changed.add(block)
-            names = names[room:]
+            names = names[free_count:]
 
     def remove(self, name: str) -> None:
         """Remove a name that is in the set."""
