@@ -77,8 +77,11 @@ class GatewayDirectory:
         shard = min(topology.shards)
         queries = [self._query_relay(shard, each) for each in topology.get_endpoints(shard)]
         responses = [each for each in await asyncio.gather(*queries) if each is not None]
-        if any(each.uptime_ms >= RELAY_WARMUP_MS for each in responses):
-            self._addresses = {address for each in responses for address in each.addresses}
+        addresses = {address for each in responses for address in each.addresses}
+        is_warm = any(each.uptime_ms >= RELAY_WARMUP_MS for each in responses)
+        # Just after the replicas have moved, a silent relay can be the only one that knows them.
+        if is_warm and (addresses or len(responses) == len(queries)):
+            self._addresses = addresses
             self._complete_s = self._refreshed_s
         self._failed &= self._addresses
         for address in self._failed:

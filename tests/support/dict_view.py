@@ -6,6 +6,7 @@ from bisect import bisect_left
 from collections.abc import Iterable, Iterator, Sequence
 
 from mailraft.node.common.interfaces import Delete, DeleteBody, DeleteRange, Effect, Put
+from mailraft.node.engine import keys
 
 
 class DictView:
@@ -30,6 +31,13 @@ class DictView:
         found = self._sorted[first:last]
         pinned = [(key, self.rows[key]) for key in (reversed(found) if reverse else found)]
         return iter(pinned)
+
+    def read_first_rows(self, start: bytes, end: bytes, count: int) -> list[tuple[bytes, bytes]]:
+        found = []
+        while len(found) < count and (row := next(self.scan(start, end), None)):
+            found.append(row)
+            start = keys.skip_account(row[0])
+        return found
 
     def pin(self) -> DictView:
         return DictView(self.rows)
