@@ -22,7 +22,7 @@ from prometheus_client import CollectorRegistry
 
 from bench import figures
 from mailraft.accounts import search
-from mailraft.client import AsyncClient
+from mailraft.client import AsyncClient, Consistency
 from mailraft.cluster.control.topology import mapfile
 from mailraft.cluster.control.topology.maps import ClusterMaps
 from mailraft.internal.v1.command_pb2 import Command, CreateAccount
@@ -123,8 +123,9 @@ async def _run_node(directory: Path) -> AsyncIterator[tuple[NodeServer, AsyncCli
     cluster_map.nodes[0].address = address
     try:
         async with AsyncClient(address, insecure=True, deadline_s=DEADLINE_S) as client:
+            # This waits for the election. A read at the default level would fall back instead.
             with suppress(errors.NotFoundError):
-                await client.get_account(KNOWN_NAME)  # This waits until the node serves reads.
+                await client.get_account(KNOWN_NAME, consistency=Consistency.LEASE)
             yield node, client
     finally:
         await node.stop(0.1)
