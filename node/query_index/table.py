@@ -120,13 +120,20 @@ class QueryTable:
 
     def find_members(self, threads: Sequence[int] | Column) -> Rows:
         """Return the rows of the given threads in ascending order, including expunged messages."""
-        column, wanted = self["thread"], np.unique(np.asarray(threads, np.int64))
+        column = self["thread"]
+        wanted = np.sort(np.asarray(threads, np.int64))
         if len(self) - len(self._by_thread) > UNSORTED_ROWS_MAX:
             self._by_thread = np.argsort(column, kind="stable")
         sorter, end = self._by_thread, len(self._by_thread)
+        # For the few unsorted rows, two binary searches are several times as fast as np.isin.
+        unsorted = column[end:]
+        is_wanted = wanted.searchsorted(unsorted, "right") > wanted.searchsorted(unsorted)
+        newest = end + np.flatnonzero(is_wanted)
+        if not end:
+            return newest
+        wanted = np.unique(wanted)
         starts = np.searchsorted(column[:end], wanted, "left", sorter)
         lengths = np.searchsorted(column[:end], wanted, "right", sorter) - starts
-        newest = end + np.flatnonzero(np.isin(column[end:], wanted))
         return np.concatenate([np.sort(sorter[expand_ranges(starts, lengths)]), newest])
 
     def list_labels(self, rows: Rows) -> tuple[list[MessageLabel], Column]:
@@ -188,11 +195,8 @@ class QueryTable:
     def store(self, entries: Column) -> Rows:
         """Add or update messages, which are sorted by number, and return their rows."""
         rows, is_found = self.locate(entries["number"])
-        if len(self.find_previous_threads(entries)):
-            self._by_thread = np.zeros(0, np.intp)
-        # The other columns must not change, because a list finds its rows by their values.
-        for name in ("thread", "label", "uids"):
-            self[name][rows[is_found]] = entries[name][is_found]
+        if is_found.any():
+            self._update_rows(rows[is_found], entries[is_found])
         added, positions, count = entries[~is_found], rows[~is_found], len(self)
         if len(added) and positions[0] < count:  # A message without a row was undeleted.
             for column in map(self.open_text, self.texts):
@@ -230,6 +234,13 @@ class QueryTable:
         table._drop_unused_labels()
         table.texts = self._copy_live_texts()
         return table
+
+    def _update_rows(self, rows: Rows, entries: Column) -> None:
+        if (self["thread"][rows] != entries["thread"]).any():
+            self._by_thread = np.zeros(0, np.intp)
+        # The other columns must not change, because a list finds its rows by their values.
+        for name in ("thread", "label", "uids"):
+            self[name][rows] = entries[name]
 
     def _copy_live_texts(self) -> dict[str, TextColumn]:
         live = np.flatnonzero(self["label"])

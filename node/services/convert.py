@@ -145,7 +145,13 @@ class MessageConverter:
         self._mailboxes[number] = tokens.format_mailbox_id(number), record.uid_validity
 
     def to_proto(self, record: record_pb2.MessageRecord) -> message_pb2.Message:
-        message, body = message_pb2.Message(), record.body
+        message = message_pb2.Message()
+        self.fill(message, record)
+        return message
+
+    def fill(self, message: message_pb2.Message, record: record_pb2.MessageRecord) -> None:
+        """Convert a record into an empty field of a response, which saves copying the result."""
+        body = record.body
         message.id, message.size_bytes = tokens.format_message_id(record.message), record.size_bytes
         message.blob_id = tokens.format_blob_id(body.index, body.ordinal)
         message.thread_id = tokens.format_thread_id(record.thread)
@@ -181,7 +187,6 @@ class MessageConverter:
             if self.message_view == ENVELOPE:
                 derived.ClearField("preview")
                 derived.ClearField("has_attachment")
-        return message
 
     def get_mailbox_versions(self, record: record_pb2.MessageRecord) -> tuple[tuple[int, int], ...]:
         """Return the (mailbox number, UIDVALIDITY) pair of each mailbox that a message is in.

@@ -243,10 +243,15 @@ def _add_rows(
             needed.update([totals[thread].newest], totals[thread].sender_messages)
         records = {each.message: each for each in turn.read_records(sorted(needed))}
         for position, number in zip(positions[chunk].tolist(), numbers, strict=True):
-            row = into.add(position=position, message=converter.to_proto(records[number]))
+            record = records[number]
+            row = into.add()
+            row.position = position
+            message = row.message
+            converter.fill(message, record)
             if totals:
-                row.thread.id = row.message.thread_id
-                _fill_summary(row.thread, totals[records[number].thread], records)
+                summary = row.thread
+                summary.id = message.thread_id
+                _fill_summary(summary, totals[record.thread], records)
             if not budget.take(row.ByteSize()):
                 del into[-1]
                 return
@@ -265,8 +270,12 @@ def _fill_summary(
     newest = records[totals.newest]
     summary.newest_message_id = tokens.format_message_id(newest.message)
     summary.newest_time_ms = newest.internal_time_ms
-    summary.preview = message_pb2.Derived.FromString(newest.derived).preview
+    newest_derived = message_pb2.Derived.FromString(newest.derived)
+    summary.preview = newest_derived.preview
     for number in totals.sender_messages:
-        sender = find_sender(message_pb2.Derived.FromString(records[number].derived))
+        derived = newest_derived
+        if number != totals.newest:
+            derived = message_pb2.Derived.FromString(records[number].derived)
+        sender = find_sender(derived)
         if sender is not None:
             summary.participants.append(sender)
