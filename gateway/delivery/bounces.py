@@ -39,6 +39,7 @@ REPORT_MAX_BYTES: Final = 1024 * 1024  # The rest of a longer report is the retu
 ACCOUNTS_MAX: Final = 1_024
 ADDRESSES_MAX: Final = 64  # A report has one recipient, but the MTA may have expanded an alias.
 _CONCURRENT_READS: Final = 16
+_COLLECTION: Final = records.PREFIX.removesuffix("/")
 _STATES: Final = {
     "failed": RecipientState.FAILED,
     "delayed": RecipientState.RELAYED,
@@ -66,6 +67,9 @@ class BounceMatcher:
 
     async def apply(self, data: SpoolExtent, recipients: Sequence[ResolvedRecipient]) -> None:
         """Process a message that may be a report. Raises MailraftError if it must be retried."""
+        accepted = [each for each in recipients if not each.refusal]
+        if not any(map(_may_have_submissions, accepted)):
+            return
         beginning = SpooledMessage([data]).read(0, REPORT_MAX_BYTES)
         report = await asyncio.to_thread(parse_status_notification, beginning)
         if report is None:
@@ -73,7 +77,7 @@ class BounceMatcher:
         if not records.is_submission_id(report.envelope_id.lower()) and not report.message_id:
             return
         try:
-            await self._apply_report(report, [each for each in recipients if not each.refusal])
+            await self._apply_report(report, accepted)
         except _PERMANENT_ERRORS as error:
             log.warning("a delivery report was not matched with its submission: %s", error)
 
@@ -164,6 +168,21 @@ class BounceMatcher:
         for outcome, count in outcomes.items():
             self._metrics.submission_recipients.labels(outcome).inc(count)
             log.info("%s: kind=report, recipients=%d, status=%s", submission_id, count, outcome)
+
+
+def _may_have_submissions(recipient: ResolvedRecipient) -> bool:
+    """Return False if the lookup of an address has shown that no submission can come from it.
+
+    That holds for the address of an account that has neither submissions nor delegates.
+    """
+    if len(recipient.destinations) != 1 or recipient.forwards:
+        return True
+    [local] = recipient.destinations.values()
+    path = recipient.path
+    addresses = (path.address, path.original_recipient or path.address, local.final_address)
+    if len(set(map(fold, addresses))) > 1:
+        return True
+    return local.account.grants > 0 or _COLLECTION in local.account.document_collections
 
 
 def _match_recipients(

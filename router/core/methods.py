@@ -44,9 +44,10 @@ class Duration(enum.Enum):
 SMALL_CHANGE_MAX = 16
 # These reads are LINEARIZABLE by default, so they must never fall back to a weaker level.
 _STRICT_READS = ("CheckPassword", "GetAlias", "ListAliases", "LookUpName", "WaitCommitted")
-# Gateways make these short calls for logins, Sieve, the queue and APPEND. Only AppendMessages has a
-# batch item, but it may wait for merges of threads, and a denied change of a document would fail
-# its whole batch. Long calls do not qualify, because a tunnel cannot cancel one of its calls.
+# Gateways make these short calls for logins, Sieve, the queue, bounces and APPEND. Only
+# AppendMessages has a batch item, but it may wait for merges of threads, and a denied change of a
+# document would fail its whole batch. Long calls do not qualify, because a tunnel cannot cancel one
+# of its calls.
 TUNNELED_METHODS = frozenset(
     {
         "AppendMessages",
@@ -55,6 +56,7 @@ TUNNELED_METHODS = frozenset(
         "GetLoginState",
         "GetMyRights",
         "ListDocuments",
+        "ListRights",
         "RecordLogin",
         "WriteDocuments",
     }

@@ -100,10 +100,10 @@ class MeasuredUser:
         """Store a Sieve script and make it the active one."""
         await AccountScripts(self.admin, self.name).put("main", script.encode(), activate=True)
 
-    async def receive_message(self):
-        """Deliver a new message to the user over LMTP."""
+    async def receive_message(self, raw=None):
+        """Deliver a message to the user over LMTP."""
         lmtp = FilteringGateway(self.admin, self.get_port("lmtp"), None)
-        assert await lmtp.send(make_message(self.name), self.name) == [DELIVERED]
+        assert await lmtp.send(raw or make_message(self.name), self.name) == [DELIVERED]
 
     async def measure(self, operation, prepare=None):
         """Return the work that repeated runs share. Both functions get the run's number."""
@@ -236,6 +236,21 @@ async def test_lmtp_delivery(user, script):
     if script:
         await user.activate_script(script)
     check_cost(await user.measure(lambda _: user.receive_message()), LMTP_COSTS[script])
+
+
+FOREIGN_BOUNCE = (
+    b"Content-Type: multipart/report; report-type=delivery-status; boundary=b\r\n\r\n"
+    b"--b\r\nContent-Type: message/delivery-status\r\n\r\nReporting-MTA: dns; remote.test\r\n\r\n"
+    b"Final-Recipient: rfc822; zoe@remote.test\r\nAction: failed\r\nStatus: 5.1.1\r\n"
+    b"--b\r\nContent-Type: text/rfc822-headers\r\n\r\nMessage-ID: <1@example.org>\r\n"
+    b"--b--\r\n"
+)
+
+
+async def test_bounce_without_a_submission(user):
+    """For a user who does not send through the API, a bounce costs as much as other mail."""
+    cost = await user.measure(lambda _: user.receive_message(FOREIGN_BOUNCE))
+    check_cost(cost, LMTP_COSTS[""])
 
 
 SERVICE_CALLS = {
