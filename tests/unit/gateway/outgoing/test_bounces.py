@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from mailraft.accounts.addresses.directory import FORWARD_ATTRIBUTE, FORWARD_ONLY_ATTRIBUTE
 from mailraft.accounts.renaming.account import rename_account
 from mailraft.accounts.scripts.store import AccountScripts
 from mailraft.client import errors
@@ -131,6 +132,26 @@ async def test_report_finds_the_delegate_of_an_alias(site: ReleaseSite) -> None:
     await site.client.deliver_to_addresses(build_report(sent.id), "help@example.org")
     assert await site.read_status(sent) == [FAILED]
     assert await site.read_inbox(BOB) == []
+
+
+async def test_report_finds_the_delegate_of_an_account(site: ReleaseSite) -> None:
+    """The receiving account has no submissions, so only its grant leads to the record."""
+    await grant_send_as(site)
+    sent = await site.send(CAROL, sender=BOB)
+    await site.wait_for_queue()
+    await site.client.deliver_to_addresses(build_report(sent.id), BOB)
+    assert await site.read_status(sent) == [FAILED]
+
+
+async def test_report_that_the_sender_forwards(site: ReleaseSite) -> None:
+    """The status changes although only an account without submissions stores the report."""
+    sent = await site.send(CAROL)
+    await site.wait_for_queue()
+    forwarding = {FORWARD_ATTRIBUTE: BOB, FORWARD_ONLY_ATTRIBUTE: "true"}
+    await site.client.update_account(ANNA, attributes=forwarding)
+    await site.client.deliver_to_addresses(build_report(sent.id), ANNA)
+    assert await site.read_inbox(ANNA) == []
+    assert await site.read_status(sent) == [FAILED]
 
 
 @pytest.mark.slow
