@@ -99,7 +99,7 @@ class NodeSettings(ServerSettings):
     query_cache_bytes: Size = Field(default=256 * MIB, ge=MIB)
     """Size of the cache for the sorted lists and thread counts of recently queried accounts.
 
-    An account takes about 100 bytes per message. IMAP, POP3 and LMTP do not use this cache.
+    An account takes about 100 bytes per message. IMAP uses this cache only for SORT.
     """
     memtable_bytes: Size = Field(default=64 * MIB, ge=4 * MIB)
     """Memory for recently written data of all shards together, in bytes.
