@@ -56,7 +56,9 @@ class PageBodyReader:
         Raises COLD_READ_DEFERRED if the request does not allow waiting for the bucket.
         """
         included = [row for row in rows if not row.parts and fits_in_page(row.size_bytes)]
-        await blob_source.prefetch(self._replica, included)
+        # For one small body, the switch to a thread usually costs more than the read.
+        if len(included) > 1:
+            await blob_source.prefetch(self._replica, included)
         for row in rows:
             await self._call.step.yield_if_expired()
             body = response.bodies.add()
