@@ -19,6 +19,7 @@ from mailraft.client import AsyncClient, Consistency, PutDocument, UpdateDocumen
 from mailraft.v1 import document_pb2
 from mailraft.wire.submissions import PREFIX
 
+COLLECTION: Final = PREFIX.removesuffix("/")
 RECORDS_PREFIX: Final = f"{PREFIX}records/"
 INDEX_PREFIX: Final = f"{PREFIX}message-ids/"
 # This exceeds both the window of request IDs and the time within which bounces return.

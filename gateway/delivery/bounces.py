@@ -39,7 +39,6 @@ REPORT_MAX_BYTES: Final = 1024 * 1024  # The rest of a longer report is the retu
 ACCOUNTS_MAX: Final = 1_024
 ADDRESSES_MAX: Final = 64  # A report has one recipient, but the MTA may have expanded an alias.
 _CONCURRENT_READS: Final = 16
-_COLLECTION: Final = records.PREFIX.removesuffix("/")
 _STATES: Final = {
     "failed": RecipientState.FAILED,
     "delayed": RecipientState.RELAYED,
@@ -182,7 +181,7 @@ def _may_have_submissions(recipient: ResolvedRecipient) -> bool:
     addresses = (path.address, path.original_recipient or path.address, local.final_address)
     if len(set(map(fold, addresses))) > 1:
         return True
-    return local.account.grants > 0 or _COLLECTION in local.account.document_collections
+    return local.account.grants > 0 or records.COLLECTION in local.account.document_collections
 
 
 def _match_recipients(
