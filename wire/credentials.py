@@ -4,6 +4,9 @@ TLS is on by default. A certificate directory has these files:
     ca.pem              the certificate authority that signs all others
     <name>.pem, .key    node-1, node-2, ..., router, gateway, client, admin
 
+A directory without ca.pem may instead be a Kubernetes TLS Secret, as cert-manager writes it, with
+ca.crt, tls.crt and tls.key. It may also have one such subdirectory for each name.
+
 Certificates are issued for the names "mailraft", localhost and 127.0.0.1, so that a node can move
 to another address. Trust depends on the signing authority, not on host names.
 """
@@ -12,6 +15,7 @@ from __future__ import annotations
 
 import codecs
 import ipaddress
+import os
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -22,6 +26,9 @@ import grpc
 from mailraft.wire import limits
 
 TARGET_NAME = "mailraft"
+# This is the common name of a certificate that all nodes share (`shared_node_certificate`).
+SHARED_NODE_NAME = "node"
+SECRET_CERTIFICATE_FILE = "tls.crt"  # noqa: S105  # This is a file name.
 # This margin above the largest message covers the framing and the trailers of an error.
 MESSAGE_OVERHEAD_BYTES = 64 * 1024
 
@@ -180,12 +187,23 @@ class Credentials:
         )
         return authority, certificate, key
 
+    @property
+    def certificate_path(self) -> Path:
+        return self.paths()[1]
+
     def paths(self) -> tuple[Path, Path, Path]:
         """Return the paths of the CA certificate, this identity's certificate and its private
         key.
         """
         directory = Path(self.directory)
-        return directory / "ca.pem", directory / f"{self.name}.pem", directory / f"{self.name}.key"
+        authority = directory / "ca.pem"
+        # Unlike NAME.pem, ca.pem exists throughout a rotation, so the choice is stable.
+        if not os.access(authority, os.F_OK):
+            for secret in (directory / self.name, directory):
+                certificate = secret / SECRET_CERTIFICATE_FILE
+                if os.access(certificate, os.F_OK):
+                    return secret / "ca.crt", certificate, secret / "tls.key"
+        return authority, directory / f"{self.name}.pem", directory / f"{self.name}.key"
 
 
 @dataclass(frozen=True, slots=True)

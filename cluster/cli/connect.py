@@ -17,7 +17,7 @@ from mailraft.cluster.errors import CertificateError, NotReadyError, SettingsErr
 from mailraft.cluster.local import runfile
 from mailraft.cluster.setup.directory import CLUSTER_VARIABLE, SetupDirectory, find_default
 from mailraft.common import file_status
-from mailraft.wire.credentials import AnyCredentials, Credentials, Insecure
+from mailraft.wire.credentials import SECRET_CERTIFICATE_FILE, AnyCredentials, Credentials, Insecure
 
 if TYPE_CHECKING:
     from mailraft.client import AsyncClient, Consistency
@@ -122,10 +122,12 @@ def resolve_connection(
     directory = certs or LOCAL_DIRECTORY / "certs"
     if directory.suffix == ".pem":  # An explicit certificate overrides the default for the role.
         directory, name = directory.parent, directory.stem
-    for file in ("ca.pem", f"{name}.pem", f"{name}.key"):
-        if not file_status.is_file(directory / file):
+    elif directory.name == SECRET_CERTIFICATE_FILE:
+        directory = directory.parent
+    for path in Credentials(directory, name).paths():
+        if not file_status.is_file(path):
             raise CertificateError(
-                f"{directory / file} does not exist",
+                f"{path} does not exist",
                 "specify a certificate with --certs FOLDER/NAME.pem, or create one: "
                 "mailraft certs init",
             )

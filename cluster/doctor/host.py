@@ -23,7 +23,7 @@ from mailraft.cluster.process.settings import (
     WebSettings,
 )
 from mailraft.cluster.setup.installer.paths import USER, WEB_USER
-from mailraft.wire.credentials import AnyCredentials, Credentials, Insecure
+from mailraft.wire.credentials import SECRET_CERTIFICATE_FILE, AnyCredentials, Credentials, Insecure
 
 SettingsT = TypeVar("SettingsT", bound=ProcessSettings, covariant=True)  # noqa: PLC0105
 OtherT = TypeVar("OtherT", bound=ProcessSettings)
@@ -121,6 +121,8 @@ class DiagnosedHost:
                 if process.settings.insecure or directory is None:
                     return Insecure()
                 credentials = Credentials(directory, name)
+                if credentials.certificate_path == directory / SECRET_CERTIFICATE_FILE:
+                    continue  # This is the certificate of the process, whatever the name is.
                 if all(os.access(path, os.R_OK) for path in credentials.paths()):
                     return credentials
         return None

@@ -88,7 +88,7 @@ def _find_conflicts(host: DiagnosedHost) -> Iterator[Finding]:
 
 def _can_share(process: Process[ProcessSettings], name: str) -> bool:
     is_tcp = not getattr(process.settings, name).startswith("/")
-    is_for_mail = name not in ("metrics_address", "grpc_address")
+    is_for_mail = name not in ("metrics_address", "health_address", "grpc_address")
     return is_tcp and is_for_mail and getattr(process.settings, "reuse_port", False)
 
 

@@ -36,7 +36,13 @@ from mailraft.cluster.process.settings import (
 from mailraft.cluster.process.settings.fields import find_missing_web_module, require_extra
 from mailraft.common import file_status
 from mailraft.wire import tracing
-from mailraft.wire.credentials import AnyCredentials, CannotListenError, Credentials, Insecure
+from mailraft.wire.credentials import (
+    SHARED_NODE_NAME,
+    AnyCredentials,
+    CannotListenError,
+    Credentials,
+    Insecure,
+)
 from mailraft.wire.server import factory as server_factory
 from mailraft.wire.server.access import Role
 from mailraft.wire.server.rate_limits import CallerLimits
@@ -164,24 +170,33 @@ def load_credentials(settings: ProcessSettings) -> AnyCredentials:
     """Load the TLS credentials of this process. Raises SettingsError or CertificateError."""
     if settings.insecure:
         return Insecure()
-    directory, name = settings.certs_folder, settings.certificate or get_identity(settings)
+    directory = settings.certs_folder
+    name = settings.certificate or get_identity(settings)
+    if has_shared_certificate(settings):
+        name = settings.certificate or SHARED_NODE_NAME
     if isinstance(settings, GatewaySettings):
         name = choose_gateway_certificate(settings)
     assert directory is not None  # Guaranteed by the validation of the settings.
-    for file in ("ca.pem", f"{name}.pem", f"{name}.key"):
-        if not file_status.is_file(directory / file):
+    credentials = Credentials(directory, name)
+    for path in credentials.paths():
+        if not file_status.is_file(path):
             raise SettingsError(
-                f"bad setting certs_folder: {directory / file} does not exist",
+                f"bad setting certs_folder: {path} does not exist",
                 f"create it: mailraft certs init --dir {directory}",
             )
     authority.check(directory, name)
     # With a stronger role, whoever takes over a web process could read all mail.
     if isinstance(settings, WebSettings) and authority.read_role(directory, name) is not Role.WEB:
         raise SettingsError(
-            f"bad setting certs_folder: {directory / name}.pem does not have the role web",
+            f"bad setting certs_folder: {credentials.certificate_path} does not have the role web",
             "run `mailraft certs issue NAME --role web`, and set `certificate` to that name",
         )
-    return Credentials(directory, name)
+    return credentials
+
+
+def has_shared_certificate(settings: ProcessSettings) -> bool:
+    """Return whether the process is a node that may share its certificate with the other nodes."""
+    return isinstance(settings, NodeSettings) and settings.shared_node_certificate
 
 
 def load_grpc_credentials(settings: GatewaySettings) -> AnyCredentials:
@@ -199,7 +214,8 @@ def load_grpc_credentials(settings: GatewaySettings) -> AnyCredentials:
     role = authority.read_role(directory, name)
     if role is None or not role.is_server:
         raise SettingsError(
-            f"bad setting grpc_certificate: {directory / name}.pem needs the role router or node",
+            f"bad setting grpc_certificate: {credentials.certificate_path} needs the role router "
+            "or node",
             hint,
         )
     return credentials
@@ -280,6 +296,7 @@ def _build_node(settings: NodeSettings, account_key: bytes) -> ManagedServer:
     maps = ClusterMaps.open(
         settings.map_file, settings.node, settings.data_dir, reach=settings.reach
     )
+    maps.accepts_shared_certificate = settings.shared_node_certificate
     return ClusterMember(options, maps, settings.initial_cluster_state)
 
 
@@ -346,7 +363,11 @@ async def _serve(
     def checks() -> Mapping[str, str]:
         return server.checks() if serving else {"serving": "the process is starting or stopping"}
 
-    async with _serve_probes(settings, checks), _export_traces(settings):
+    async with (
+        _serve_probes(settings, checks),
+        _serve_health(settings, checks),
+        _export_traces(settings),
+    ):
         try:
             address = await server.start()
         except CannotListenError as error:
@@ -397,7 +418,10 @@ async def _export_traces(settings: ProcessSettings) -> AsyncIterator[None]:
     from mailraft.cluster.process import traces
 
     service = f"mailraft-{get_identity(settings).removeprefix('node-')}"
-    provider = traces.create_provider(settings.trace_address, settings.trace_share, service)
+    credentials = traces.load_collector_credentials(settings)
+    provider = traces.create_provider(
+        settings.trace_address, settings.trace_share, service, credentials
+    )
     tracing.enable(provider)
     try:
         yield
@@ -435,6 +459,28 @@ async def _serve_probes(
         yield
     finally:
         REGISTRY.unregister(collector)
+        await probes.stop()
+
+
+@asynccontextmanager
+async def _serve_health(
+    settings: ProcessSettings, checks: Callable[[], Mapping[str, str]]
+) -> AsyncIterator[None]:
+    """Serve only the health probes, without TLS, during the block, if `health_address` is set."""
+    address = settings.health_address
+    if address is None:
+        yield
+        return
+    from mailraft.cluster.process.probes import ProbeServer
+
+    probes = ProbeServer(checks, serves_metrics=False)
+    try:
+        await probes.start(address, Insecure())
+    except OSError as error:
+        raise _build_listen_error("health_address", address, error.strerror) from error
+    try:
+        yield
+    finally:
         await probes.stop()
 
 

@@ -1,7 +1,8 @@
 """The monitoring endpoint of a process: /metrics (Prometheus), /livez and /readyz.
 
 It exposes no mail data. It uses plain HTTP on loopback addresses. On other addresses it uses HTTPS
-and requires a client certificate from the cluster's authority.
+and requires a client certificate from the cluster's authority. A kubelet has no such certificate,
+so an endpoint without /metrics uses plain HTTP on every address.
 """
 
 from __future__ import annotations
@@ -32,26 +33,29 @@ class ProbeServer:
     The process is ready if all checks pass. /readyz?verbose lists the checks.
     """
 
-    def __init__(self, checks: Callable[[], ReadinessChecks]) -> None:
+    def __init__(
+        self, checks: Callable[[], ReadinessChecks], *, serves_metrics: bool = True
+    ) -> None:
         self._checks = checks
+        self._serves_metrics = serves_metrics
         self._server: asyncio.Server | None = None
-        self._connection_count = 0
+        self._connections: list[asyncio.StreamWriter] = []  # The oldest comes first.
 
     async def start(self, address: str, credentials: AnyCredentials) -> None:
         """Start listening on the address.
 
         Raises OSError if the port is in use, or InsecureAddressError if a non-loopback address
-        would be served without TLS.
+        would serve metrics without TLS.
         """
         host, port = split_address(address)
         tls_context = None
-        if not is_loopback(address):
+        if self._serves_metrics and not is_loopback(address):
             if not isinstance(credentials, Credentials):
                 raise InsecureAddressError(f"{address} is not a loopback address: use TLS")
             tls_context = _create_reloading_context(credentials)
         self._server = await asyncio.start_server(
             self._serve,
-            host,
+            None if host == "::" else host,  # asyncio would accept only IPv6 on "::".
             port,
             limit=REQUEST_MAX_BYTES,
             ssl=tls_context,
@@ -71,17 +75,21 @@ class ProbeServer:
             await self._server.wait_closed()
 
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        self._connection_count += 1
+        if len(self._connections) >= CONNECTIONS_MAX:
+            # Otherwise, idle connections could fail a liveness probe and so restart the process.
+            self._connections.pop(0).transport.abort()
+        self._connections.append(writer)
         try:
-            if self._connection_count <= CONNECTIONS_MAX:
-                async with asyncio.timeout(REQUEST_DEADLINE_S):
-                    head = await reader.readuntil(b"\r\n\r\n")
+            async with asyncio.timeout(REQUEST_DEADLINE_S):
+                head = await reader.readuntil(b"\r\n\r\n")
+                if not writer.is_closing():
                     writer.write(self._handle_request(head))
                     await writer.drain()
         except (OSError, TimeoutError, asyncio.IncompleteReadError, asyncio.LimitOverrunError):
             pass  # The client disconnected or does not speak HTTP.
         finally:
-            self._connection_count -= 1
+            if writer in self._connections:
+                self._connections.remove(writer)
             writer.close()
 
     def _handle_request(self, head: bytes) -> bytes:
@@ -90,14 +98,15 @@ class ProbeServer:
         if method not in (b"GET", b"HEAD"):
             return _build_response("405 Method Not Allowed", b"only GET and HEAD are supported\n")
         match path:
-            case b"/metrics":
+            case b"/metrics" if self._serves_metrics:
                 return _build_response("200 OK", generate_latest(), CONTENT_TYPE_LATEST)
             case b"/livez":
                 return _build_response("200 OK", b"alive\n")
             case b"/readyz":
                 return _build_readiness_response(self._checks(), verbose=query == b"verbose")
             case _:
-                return _build_response("404 Not Found", b"/metrics, /livez, /readyz\n")
+                metrics = b"/metrics, " if self._serves_metrics else b""
+                return _build_response("404 Not Found", metrics + b"/livez, /readyz\n")
 
 
 def _create_reloading_context(credentials: Credentials) -> ssl.SSLContext:

@@ -479,6 +479,10 @@ class ClusterView(Protocol):
     def feature_level(self) -> int:
         """The highest feature level that all nodes are known to support. It never decreases."""
 
+    @property
+    def accepts_shared_certificate(self) -> bool:
+        """Whether a peer may present the certificate that all nodes share, instead of its own."""
+
     def restore_feature_level(self, level: int) -> None:
         """Raise the known feature level to at least `level`, as read from the data directory."""
 

@@ -9,6 +9,7 @@ import grpc
 
 from mailraft.node.common.interfaces import ClusterView
 from mailraft.wire import feature_levels
+from mailraft.wire.credentials import SHARED_NODE_NAME
 
 
 class PeerIdentity(Protocol):
@@ -42,7 +43,7 @@ def check_caller(view: ClusterView, caller: PeerIdentity, names: Sequence[bytes]
 
     `names` are the common names in the caller's certificate, or None without TLS.
     """
-    return check_addressing(view, caller) or check_certificate_name(caller, names)
+    return check_addressing(view, caller) or check_certificate_name(view, caller, names)
 
 
 def get_certificate_names(context: grpc.aio.ServicerContext[Any, Any]) -> list[bytes] | None:
@@ -51,9 +52,18 @@ def get_certificate_names(context: grpc.aio.ServicerContext[Any, Any]) -> list[b
     return None if names is None else list(names)
 
 
-def check_certificate_name(caller: PeerIdentity, names: Sequence[bytes] | None) -> str:
+def is_shared_certificate(view: ClusterView, names: Sequence[bytes]) -> bool:
+    """Return whether a certificate is that of all nodes, and this node accepts such a one."""
+    return list(names) == [SHARED_NODE_NAME.encode()] and view.accepts_shared_certificate
+
+
+def check_certificate_name(
+    view: ClusterView, caller: PeerIdentity, names: Sequence[bytes] | None
+) -> str:
     """Return the reason why a certificate is not that of the calling node, or "" if it is."""
-    if names is not None and list(names) != [f"node-{caller.from_node}".encode()]:
+    if names is None or is_shared_certificate(view, names):
+        return ""
+    if list(names) != [f"node-{caller.from_node}".encode()]:
         return f"the client certificate is not that of node {caller.from_node}"
     return ""
 
@@ -67,15 +77,15 @@ def describe_too_old(view: ClusterView, node: int, level: int) -> str:
 
 
 async def require_caller_certificate(
-    context: grpc.aio.ServicerContext[Any, Any], caller: PeerIdentity
+    context: grpc.aio.ServicerContext[Any, Any], view: ClusterView, caller: PeerIdentity
 ) -> None:
-    """Abort the call unless the client certificate is named node-<number> for the calling node.
+    """Abort the call unless the client certificate is that of the calling node.
 
     The name must be checked because the cluster's certificate authority also signs clients and
     routers. Without TLS (--insecure, loopback only) there are no names, and every caller is
     trusted.
     """
-    if reason := check_certificate_name(caller, get_certificate_names(context)):
+    if reason := check_certificate_name(view, caller, get_certificate_names(context)):
         await context.abort(grpc.StatusCode.PERMISSION_DENIED, reason)
 
 
@@ -87,8 +97,10 @@ async def require_node_certificate(
     Without TLS there are no certificates, and every caller is trusted.
     """
     names = get_certificate_names(context)
+    if names is None or is_shared_certificate(view, names):
+        return
     members = {f"node-{peer.node}".encode() for peer in view.peers()}
-    if names is not None and not members & set(names):
+    if not members & set(names):
         await context.abort(
             grpc.StatusCode.PERMISSION_DENIED, "the client certificate is not that of a node"
         )

@@ -102,7 +102,7 @@ class SnapshotReceiver:
                 grpc.StatusCode.INVALID_ARGUMENT, "a snapshot stream must begin with an offer"
             )
         offer = first.offer
-        await require_caller_certificate(context, offer)
+        await require_caller_certificate(context, self._view, offer)
         receiving: _IncomingSnapshot | None = None
         try:
             self._check(offer)

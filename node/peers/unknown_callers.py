@@ -17,12 +17,14 @@ from mailraft.internal.v1 import raft_pb2
 from mailraft.node.common.interfaces import ClusterView
 from mailraft.node.peers.framing import HELLO_S_MAX
 from mailraft.node.peers.identity import check_certificate_name, get_certificate_names
+from mailraft.wire import errors
 from mailraft.wire.credentials import (
     CONNECTIONS_MAX,
     AnyCredentials,
     add_port,
     build_server_options,
 )
+from mailraft.wire.server import access
 
 CALLERS_MAX = 8
 _EXCHANGE = "/mailraft.internal.v1.PeerService/Exchange"
@@ -41,7 +43,7 @@ class UnknownCallers:
         is_for_this_node = (
             hello.cluster_id == self._view.cluster_id and hello.to_node == self._view.node
         )
-        if not is_for_this_node or check_certificate_name(hello, names):
+        if not is_for_this_node or check_certificate_name(self._view, hello, names):
             return
         if len(self.addresses) < CALLERS_MAX or hello.from_node in self.addresses:
             self.addresses[hello.from_node] = hello.from_address
@@ -77,7 +79,9 @@ class _RefusingHandler(grpc.GenericRpcHandler):  # type: ignore[type-arg]
         return grpc.stream_unary_rpc_method_handler(self._refuse)
 
     async def _read_hello(self, frames: Any, context: Any) -> None:
-        with suppress(TimeoutError, StopAsyncIteration):
+        with suppress(TimeoutError, StopAsyncIteration, errors.MailraftError):
+            # This server has no interceptor, and a certificate of any role can have a node's name.
+            access.authorize_method(_EXCHANGE, access.authenticate(context), ())
             async with asyncio.timeout(HELLO_S_MAX):
                 first = await anext(frames)
             self._callers.record(first.hello, get_certificate_names(context))

@@ -33,6 +33,8 @@ _VOTER = cluster_pb2.REPLICA_ROLE_VOTER
 class ClusterMaps:
     """One node's current cluster map. It implements Maps and ClusterView and is not thread-safe."""
 
+    accepts_shared_certificate = False
+
     def __init__(
         self,
         cluster_map: cluster_pb2.ClusterMap,

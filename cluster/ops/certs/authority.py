@@ -28,6 +28,7 @@ from mailraft.cluster.errors import CertificateError
 from mailraft.cluster.ops.certs.signatures import check_chain
 from mailraft.common import file_status, private_files
 from mailraft.common.private_files import check_writable
+from mailraft.wire.credentials import Credentials
 from mailraft.wire.server import privileges
 from mailraft.wire.server.access import Role, parse_role
 from mailraft.wire.server.account_scope import PATTERNS_MAX, AccountScope, normalize_domains
@@ -185,7 +186,7 @@ def ensure(
 
 def read_role(folder: Path, name: str) -> Role | None:
     """Return the role of a certificate, or None if it is missing. Raises CertificateError."""
-    path = folder / f"{name}.pem"
+    path = Credentials(folder, name).certificate_path
     return parse_role(_read_info(path).role) if file_status.is_file(path) else None
 
 
@@ -413,8 +414,8 @@ def check(folder: Path, name: str) -> None:
 
     This check exists because gRPC reports unusable files only as a failure to listen.
     """
-    certificate_path, key_path = folder / f"{name}.pem", folder / f"{name}.key"
-    check_chain(folder / f"{CA_NAME}.pem", certificate_path)
+    authority_path, certificate_path, key_path = Credentials(folder, name).paths()
+    check_chain(authority_path, certificate_path)
     certificate, key = _load_certificate(certificate_path), _load_key(key_path)
     if key.public_key() != certificate.public_key():
         raise CertificateError(

@@ -50,7 +50,15 @@ def check(settings: ProcessSettings) -> None:
     with _attribute_errors("certs_folder"):
         credentials = compose.load_credentials(settings)
         if isinstance(credentials, Credentials):
-            certificates.check_certificate(credentials, compose.get_identity(settings))
+            certificates.check_certificate(
+                credentials,
+                compose.get_identity(settings),
+                may_be_shared=compose.has_shared_certificate(settings),
+            )
+    if settings.trace_address is not None:
+        from mailraft.cluster.process import traces
+
+        traces.load_collector_credentials(settings)
     data_directory = None
     if isinstance(settings, NodeSettings):
         assert cluster_map is not None
@@ -146,8 +154,9 @@ def collect_warnings(settings: ProcessSettings) -> list[str]:
     if isinstance(settings, GatewaySettings) and settings.certs_folder and not settings.insecure:
         name = compose.choose_gateway_certificate(settings)
         if authority.read_role(settings.certs_folder, name) is not Role.GATEWAY:
+            path = Credentials(settings.certs_folder, name).certificate_path
             warnings.append(
-                f"{name}.pem does not have the gateway role (which, for safety, cannot set "
+                f"{path.name} does not have the gateway role (which, for safety, cannot set "
                 "passwords or delete accounts): create a certificate with `mailraft certs "
                 "issue gateway --role gateway`"
             )

@@ -12,7 +12,7 @@ from cryptography.x509.oid import NameOID
 from mailraft.cluster.errors import SettingsError
 from mailraft.cluster.ops.certs import authority
 from mailraft.cluster.ops.certs.signatures import find_issuer
-from mailraft.wire.credentials import TARGET_NAME, Credentials
+from mailraft.wire.credentials import SHARED_NODE_NAME, TARGET_NAME, Credentials
 from mailraft.wire.server.access import Role
 
 RENEWAL_HINT = "renew the certificates of the cluster (docs/runbooks/certificates-expired.md)"
@@ -27,15 +27,16 @@ _ROLES = {
 }
 
 
-def check_certificate(credentials: Credentials, identity: str) -> None:
+def check_certificate(
+    credentials: Credentials, identity: str, *, may_be_shared: bool = False
+) -> None:
     """Check that a certificate is valid now, is signed by ca.pem, and has its names and role.
 
     `identity` is node-NUMBER, router, gateway, web, or listener for the gRPC listener of a gateway.
-    A node's certificate must have it as its common name, and every server certificate must include
-    TARGET_NAME.
+    A node's certificate must have it as its common name, or SHARED_NODE_NAME if `may_be_shared` is
+    set. Every server certificate must include TARGET_NAME.
     """
-    directory = Path(credentials.directory)
-    path, authority_path = directory / f"{credentials.name}.pem", directory / "ca.pem"
+    authority_path, path, _ = credentials.paths()
     # The certificate file may include intermediates, and ca.pem may hold several authorities.
     chain, authorities = (
         x509.load_pem_x509_certificates(each.read_bytes()) for each in (path, authority_path)
@@ -50,9 +51,14 @@ def check_certificate(credentials: Credentials, identity: str) -> None:
         check_validity(issuer, authority_path)
     certificate = chain[0]
     names = [str(each.value) for each in certificate.subject if each.oid == NameOID.COMMON_NAME]
-    if identity.startswith("node-") and names != [identity]:
+    is_shared = may_be_shared and names == [SHARED_NODE_NAME]
+    if identity.startswith("node-") and names != [identity] and not is_shared:
         subject = ", ".join(names) or "nobody"
-        raise SettingsError(f"{path} is the certificate of {subject}, but peers expect {identity}")
+        raise SettingsError(
+            f"{path} is the certificate of {subject}, but peers expect {identity}",
+            f"a certificate for all nodes needs the name {SHARED_NODE_NAME} and the setting "
+            "shared_node_certificate",
+        )
     _check_role(credentials, identity.partition("-")[0])
     if identity not in ("gateway", "web") and TARGET_NAME not in _get_dns_names(certificate):
         raise SettingsError(

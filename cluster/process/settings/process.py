@@ -46,7 +46,8 @@ class ProcessSettings(BaseSettings):
     certs_folder: Path | None = None
     """Directory that contains ca.pem and the certificate and key of this process.
 
-    Required unless `insecure` is set.
+    It may instead be a Kubernetes TLS Secret with ca.crt, tls.crt and tls.key, or have such a
+    subdirectory for each certificate name. Required unless `insecure` is set.
     """
     certificate: CertificateName = ""
     """Name of this process's certificate in `certs_folder`.
@@ -61,6 +62,11 @@ class ProcessSettings(BaseSettings):
 
     Loopback addresses use plain HTTP. Other addresses use HTTPS with this process's certificate,
     and require a client certificate from the same authority.
+    """
+    health_address: TcpListenerAddress | None = None
+    """HOST:PORT on which to serve only /livez and /readyz, over plain HTTP; disabled if unset.
+
+    Use it for a kubelet or a load balancer, which has no client certificate.
     """
     log_level: LogLevel = LogLevel.INFO
     """Minimum severity of the messages that are logged to standard error."""
@@ -83,10 +89,15 @@ class ProcessSettings(BaseSettings):
     its `data_dir`, and other processes use their regular log.
     """
     trace_address: Address | None = None
-    """Loopback HOST:PORT of an OpenTelemetry collector that accepts OTLP over gRPC without TLS.
+    """HOST:PORT of an OpenTelemetry collector that accepts OTLP over gRPC.
 
-    Tracing is disabled if unset. Requires the extra mailraft[tracing].
+    By default, only a loopback address is reached without TLS. Tracing is disabled if unset.
+    Requires the extra mailraft[tracing].
     """
+    trace_ca_file: Path | None = None
+    """File with the CA certificates that verify the collector. If unset, public CAs are trusted."""
+    trace_insecure: bool = False
+    """Send traces without TLS, even if `trace_address` is not a loopback address."""
     trace_share: float = Field(default=0.01, ge=0, le=1)
     """Fraction of calls for which this process starts a trace.
 
@@ -111,11 +122,9 @@ class ProcessSettings(BaseSettings):
         return self
 
     @model_validator(mode="after")
-    def _require_local_collector(self) -> Self:
-        if self.trace_address is not None and not is_loopback(self.trace_address):
-            raise ValueError(
-                "trace_address: must be a loopback address (run a collector on this host)"
-            )
+    def _check_collector_tls(self) -> Self:
+        if self.trace_insecure and self.trace_ca_file is not None:
+            raise ValueError("trace_insecure: must not be set together with trace_ca_file")
         return self
 
     @classmethod

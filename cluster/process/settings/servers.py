@@ -88,6 +88,11 @@ class NodeSettings(ServerSettings):
     Other nodes learn the port from this node, and connect to it at the host that they use for gRPC.
     They use gRPC if this is unset or the port is unreachable.
     """
+    shared_node_certificate: bool = False
+    """Accept a certificate with the name node from every peer, and use that name by default.
+
+    All nodes can then have the same certificate, but each of them can replicate as any other.
+    """
     reach: dict[int, Address] = Field(default_factory=dict)
     """Overrides the addresses at which this node connects to other nodes, as HOST:PORT by node
     number. Use it if nodes reach each other at different addresses than clients do.

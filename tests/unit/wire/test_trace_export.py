@@ -17,6 +17,7 @@ from opentelemetry.proto.collector.trace.v1 import (
 )
 
 from mailraft.cluster.errors import SettingsError
+from mailraft.cluster.ops.certs import authority
 from mailraft.cluster.process import settings, traces
 from mailraft.wire import tracing
 
@@ -39,15 +40,33 @@ class FakeCollector(trace_service_pb2_grpc.TraceServiceServicer):
         return trace_service_pb2.ExportTraceServiceResponse()
 
 
+def load_credentials(
+    directory: Path, lines: str, address: str = "collector.invalid:4317"
+) -> grpc.ChannelCredentials | None:
+    """Return the collector's credentials for a router with these settings, without connecting."""
+    path = directory / "router.toml"
+    path.write_text(
+        'listen_address = "127.0.0.1:1"\nmap_file = "map.json"\ninsecure = true\n'
+        f'trace_address = "{address}"\n{lines}\n'
+    )
+    return traces.load_collector_credentials(settings.load(settings.RouterSettings, path))
+
+
 @contextmanager
-def collect_traces(ratio: float) -> Iterator[FakeCollector]:
+def collect_traces(ratio: float, certs: Path | None = None) -> Iterator[FakeCollector]:
     """Enable tracing to a fake collector with a sampling ratio, and flush all spans on exit."""
     collector, server = FakeCollector(), grpc.server(ThreadPoolExecutor(1))
     serve: Any = trace_service_pb2_grpc.add_TraceServiceServicer_to_server
     serve(collector, server)
-    port = server.add_insecure_port("127.0.0.1:0")
+    credentials = None
+    if certs is None:
+        port = server.add_insecure_port("127.0.0.1:0")
+    else:
+        pair = ((certs / "router.key").read_bytes(), (certs / "router.pem").read_bytes())
+        port = server.add_secure_port("127.0.0.1:0", grpc.ssl_server_credentials([pair]))
+        credentials = load_credentials(certs, 'trace_ca_file = "ca.pem"')
     server.start()
-    provider = traces.create_provider(f"127.0.0.1:{port}", ratio, "mailraft-1")
+    provider = traces.create_provider(f"127.0.0.1:{port}", ratio, "mailraft-1", credentials)
     tracing.enable(provider)
     try:
         yield collector
@@ -74,12 +93,31 @@ def test_zero_sampling_ratio_starts_no_trace() -> None:
             assert tracing.trace_id() == "a" * 32
 
 
-def test_collector_must_be_on_loopback(tmp_path: Path) -> None:
-    """The collector must have a loopback address, because traces are sent in plaintext."""
-    path = tmp_path / "router.toml"
-    path.write_text(
-        'listen_address = "127.0.0.1:1"\nmap_file = "map.json"\ninsecure = true\n'
-        'trace_address = "192.0.2.7:4317"\n'
-    )
-    with pytest.raises(SettingsError, match=r"trace_address.*: must be a loopback address"):
-        settings.load(settings.RouterSettings, path)
+def test_spans_arrive_over_tls(tmp_path: Path) -> None:
+    """Spans reach a collector whose certificate was signed by the CA in trace_ca_file."""
+    authority.ensure(tmp_path, authority.list_required_names([]))
+    with collect_traces(1.0, tmp_path) as collector, tracing.span("commit"):
+        pass
+    assert collector.received.wait(5)
+    assert collector.names == [("mailraft-1", "commit")]
+
+
+def test_plaintext_leaves_the_host_only_on_request(tmp_path: Path) -> None:
+    """A collector on another host is reached over TLS unless trace_insecure is set."""
+    assert load_credentials(tmp_path, "") is not None
+    assert load_credentials(tmp_path, "trace_insecure = true") is None
+    assert load_credentials(tmp_path, "", "127.0.0.1:4317") is None
+
+
+@pytest.mark.parametrize(
+    ("lines", "message"),
+    [
+        ('trace_ca_file = "missing.pem"', "No such file"),
+        ('trace_ca_file = "router.toml"', "has no PEM certificate"),
+        ('trace_ca_file = "ca.pem"\ntrace_insecure = true', "must not be set together"),
+    ],
+)
+def test_bad_collector_settings(tmp_path: Path, lines: str, message: str) -> None:
+    """An unusable or contradictory CA file is reported with its cause."""
+    with pytest.raises(SettingsError, match=message):
+        load_credentials(tmp_path, lines)

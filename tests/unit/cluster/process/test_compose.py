@@ -16,7 +16,12 @@ from mailraft.wire.credentials import CannotListenError
 
 SETTINGS = cast(
     NodeSettings,
-    SimpleNamespace(listen_address="127.0.0.1:7401", metrics_address=None, trace_address=None),
+    SimpleNamespace(
+        listen_address="127.0.0.1:7401",
+        metrics_address=None,
+        health_address=None,
+        trace_address=None,
+    ),
 )
 
 

@@ -145,3 +145,30 @@ async def test_a_gateway_can_be_scraped_but_cannot_impersonate_a_node(
                 await get(name)
     finally:
         await server.stop()
+
+
+async def test_the_health_endpoint_serves_only_probes(monkeypatch: pytest.MonkeyPatch) -> None:
+    """An endpoint without metrics needs no TLS, even if its address is not a loopback address."""
+    monkeypatch.setattr(probes, "is_loopback", lambda _: False)
+    process = _FakeProcess()
+    process.probes = ProbeServer(lambda: process.checks, serves_metrics=False)
+    await process.probes.start("127.0.0.1:0", Insecure())
+    try:
+        assert await process.get("/livez") == ("HTTP/1.1 200 OK", b"alive\n")
+        assert await process.get("/readyz") == ("HTTP/1.1 503 Service Unavailable", b"not ready\n")
+        assert await process.get("/metrics") == ("HTTP/1.1 404 Not Found", b"/livez, /readyz\n")
+    finally:
+        await process.probes.stop()
+
+
+async def test_idle_connections_do_not_fail_a_probe(process: _FakeProcess) -> None:
+    """At the connection limit, a probe replaces the oldest connection."""
+    idle = [
+        await asyncio.open_connection("127.0.0.1", process.probes.port)
+        for _ in range(probes.CONNECTIONS_MAX)
+    ]
+    try:
+        assert await process.get("/livez") == ("HTTP/1.1 200 OK", b"alive\n")
+    finally:
+        for _, writer in idle:
+            writer.close()
