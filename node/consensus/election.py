@@ -9,7 +9,7 @@ depose a healthy leader when it reconnects.
 from __future__ import annotations
 
 from mailraft.internal.v1 import raft_pb2
-from mailraft.node.common.interfaces import ReplicaId
+from mailraft.node.common.interfaces import ReplicaId, get_node_number
 from mailraft.node.consensus.heartbeat import PeerStates
 from mailraft.node.consensus.promise import LeaseId, VotePromise
 from mailraft.node.consensus.raft import CANDIDATE, FOLLOWER, LEADER, Raft, RaftNode, environment
@@ -66,12 +66,33 @@ class Election:
             scheduled_s = max(scheduled_s, self._promise.until_s())
         heard_since = heard_s > max(self._deadline_set_s, self._stale_until_s)
         if heard_since and not self._raft.transfer_in_progress:
-            return max(scheduled_s, heard_s + self._timeout_s)
+            return max(scheduled_s, heard_s + self._timeout_s + self._get_deferral_s())
         return scheduled_s
 
     def reset_timer(self) -> None:
         self._timeout_s = self._raft.election_timeout_s()
-        self.schedule_in(self._timeout_s)
+        self.schedule_in(self._timeout_s + self._get_deferral_s())
+
+    def _get_deferral_s(self) -> float:
+        """Return the extra wait after which the timeouts of the preferred voters have expired."""
+        if not self._has_preferred_rival():
+            return 0.0
+        return self._settings.election_timeout_max_s - self._settings.election_timeout_min_s
+
+    def _has_preferred_rival(self) -> bool:
+        """Return whether this full replica is not preferred, but a possible successor is."""
+        raft = self._raft
+        preferred = self._peers.preferred
+        if not preferred or raft.is_witness or get_node_number(raft.replica) in preferred:
+            return False
+        rivals = (raft.other_nodes & raft.connected_nodes) - raft.witnesses
+        return any(
+            node.id != raft.leader and get_node_number(node.id) in preferred for node in rivals
+        )
+
+    def _campaigns_late(self) -> bool:
+        """Return whether this replica lets the voters that are better leaders campaign first."""
+        return self._raft.is_witness or self._has_preferred_rival()
 
     def schedule_in(self, delay_s: float) -> None:
         """Schedule an election in `delay_s` seconds, unless the leader makes contact before
@@ -99,8 +120,7 @@ class Election:
         promised_s = self._promise.until_s() + _PROMISE_SPREAD_S - environment.now
         low_s = max(self._settings.leader_lost_min_s, promised_s)
         high_s = max(self._settings.leader_lost_max_s, low_s)
-        # A witness lets the full voters campaign first.
-        delay_s = self._settings.leader_lost_max_s if self._raft.is_witness else 0.0
+        delay_s = self._settings.leader_lost_max_s if self._campaigns_late() else 0.0
         return delay_s + low_s + (high_s - low_s) * environment.random()
 
     # ---- campaigning -----------------------------------------------------------------------------
@@ -240,13 +260,13 @@ class Election:
                 # Delay this replica's own campaign, which would take votes from the requester.
                 remaining_s = self.deadline_s() - environment.now
                 self.schedule_in(max(remaining_s, self._settings.leader_lost_max_s))
-        elif self._raft.is_witness and self._raft.role == FOLLOWER:
+        elif self._campaigns_late() and self._raft.role == FOLLOWER:
             self._campaign_if_needed(request)
         reply = raft_pb2.VoteReply(granted=granted, pre_vote=True)
         self._raft.send(sender.id, vote_reply=reply)
 
     def _campaign_if_needed(self, rejected: raft_pb2.RequestVote) -> None:
-        """End a witness's extra wait if a candidate lacks entries that the witness can supply.
+        """End this replica's extra wait if a candidate lacks entries that it can supply.
 
         The campaign still waits until the leader counts as failed here too.
         """

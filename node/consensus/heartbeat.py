@@ -30,6 +30,7 @@ PROMISE_S = 0.3
 # Leases are safe if no node's clock runs more than this many times as fast as another's.
 CLOCK_RATE_RATIO_MAX = 1.25
 SENT_HEARTBEATS_KEPT = 16  # The acknowledgement of an older heartbeat is too late for a lease.
+ROUND_TRIPS_KEPT = 8
 
 
 class LeaderClaim(NamedTuple):
@@ -85,6 +86,7 @@ class OutgoingHeartbeats:
     promises: _ReceivedPromises = field(
         default_factory=lambda: _ReceivedPromises({}, frozenset(), NEVER_S)
     )
+    round_trips_s: deque[float] = field(default_factory=lambda: deque(maxlen=ROUND_TRIPS_KEPT))
 
     def update(self, led: LedGroups) -> None:
         if led != self.led or not self.version:
@@ -122,6 +124,7 @@ class OutgoingHeartbeats:
         if not 0 <= age < len(self.recent):
             return
         sent = self.recent[age]
+        self.round_trips_s.append(now - sent.sent_s)
         self.acknowledged_s = max(self.acknowledged_s, sent.sent_s)
         if not ack.promise_ms:
             return
@@ -196,6 +199,8 @@ class PeerStates:
         self.up: set[NodeNumber] = set()  # The peers whose streams are open.
         self.rounds = RoundQueue()
         self.full: set[NodeNumber] = set()  # The peers whose last heartbeat reported a full disk.
+        # The nodes that should lead, which may include this one. It is empty if all are equal.
+        self.preferred: frozenset[NodeNumber] = frozenset()
         self.outgoing: dict[NodeNumber, OutgoingHeartbeats] = {}
         self.incoming: dict[NodeNumber, IncomingHeartbeats] = {}
         # Whether the groups led here, or their members, changed since the last heartbeat.

@@ -122,6 +122,13 @@ class RaftHost:
         if origin.raft.role == LEADER:  # Its followers need this long to learn of the commit.
             added.election.schedule_in(self._settings.apply_batch_s)
 
+    def prefer_leaders(self, nodes: frozenset[NodeNumber]) -> None:
+        """Let these nodes campaign first, and choose them first for leadership transfers.
+
+        The preference changes no vote, so it is safe for nodes to disagree about it.
+        """
+        self._peers.preferred = nodes
+
     def hold_log(self, group: GroupId, *, is_held: bool) -> None:
         """Suspend or resume the compaction of a log, so that no follower needs a snapshot."""
         if group in self._groups:
@@ -577,6 +584,14 @@ class RaftHost:
         """Return when the last heartbeat was sent that a peer has acknowledged."""
         outgoing = self._peers.outgoing.get(peer)
         return outgoing.acknowledged_s if outgoing is not None else NEVER_S
+
+    def get_round_trip_s(self, peer: NodeNumber) -> float:
+        """Return the round-trip time to a peer, or 0 if it has acknowledged no heartbeat."""
+        outgoing = self._peers.outgoing.get(peer)
+        if outgoing is None:
+            return 0.0
+        # The fastest heartbeat has waited least for the two event loops.
+        return min(outgoing.round_trips_s, default=0.0)
 
     def lacks_committed_entries(self, group: GroupId) -> bool:
         """Return whether a follower's log has not reached a leader's commit index since startup."""

@@ -402,6 +402,7 @@ class ProgressTracker:
 
         A new leader completes no request until it has applied all earlier entries. A follower with
         such a backlog is still chosen if no other is current, because this node must not lead.
+        Among the followers that are ready, those on preferred nodes come first.
         """
         raft, active = self._raft, self.list_recently_active()
         current_index = raft.journal.last_index - self._settings.apply_backlog_entries
@@ -412,6 +413,9 @@ class ProgressTracker:
             and raft.match_index[node] >= current_index
             and not self.progress(node).has_apply_backlog
         ]
+        preferred = [node for node in ready if get_node_number(node.id) in self._peers.preferred]
+        if preferred:
+            return self.find_most_up_to_date(preferred)
         best = self.find_most_up_to_date(nodes)
         if ready and self.progress(best).has_apply_backlog:
             return self.find_most_up_to_date(ready)

@@ -30,6 +30,7 @@ class LeadershipTransfer:
         self._active: _ActiveTransfer | None = None
         self._waiting: list[Propose] = []
         self._wait_until_s = 0.0
+        self._failed_target: RaftNode | None = None
 
     @property
     def pending(self) -> bool:
@@ -44,6 +45,10 @@ class LeadershipTransfer:
         if self._raft.role != LEADER:
             return
         eligible = [node for node in self._followers.transfer_targets() if target in (0, node.id)]
+        # A preferred voter that declines, as during its own shutdown, would be chosen every time.
+        is_retry = environment.now < self._wait_until_s + self._raft.settings.election_timeout_min_s
+        if is_retry and len(eligible) > 1:
+            eligible = [node for node in eligible if node != self._failed_target]
         if eligible:
             self.begin_with(self._followers.choose_transfer_target(eligible))
 
@@ -70,6 +75,7 @@ class LeadershipTransfer:
             or environment.now >= active.deadline_s
             or active.target not in raft.connected_nodes
         ):
+            self._failed_target = active.target if raft.role == LEADER else None
             self._active = None
             self._lease.restart()
         elif (
