@@ -128,6 +128,8 @@ THREAD_MERGES = 6
 THREAD_WRITES = 6
 # State tokens identify the rights of a delegate of single mailboxes, who can then list changes.
 SHARED_CHANGES = 6
+# The cluster settings can name the zones whose nodes lead.
+LEADER_ZONES = 6
 # This table maps each feature level to the release that introduced it.
 VERSIONS = MappingProxyType(
     {1: "0.2.0", 2: "0.3.0", 3: "0.4.0", 4: "0.5.0", 5: "0.6.0", 6: "0.7.0"}
@@ -160,6 +162,8 @@ GATED: Mapping[str, int] = MappingProxyType(
         "mailraft.internal.v1.GrantSummaryRecord": SHARING,
         "mailraft.internal.v1.UploadRecord.uploader": SHARING,
         "mailraft.internal.v1.UpdateAccount.end_web_sessions": WEB_SESSIONS,
+        "mailraft.v1.Settings.leader_zones": LEADER_ZONES,
+        "mailraft.v1.LevelPolicy.leader_zones": LEADER_ZONES,
         "mailraft.v1.Settings.purge_when_full": EARLY_PURGE,
         "mailraft.v1.LevelPolicy.purge_when_full": EARLY_PURGE,
         "mailraft.internal.v1.Command.purge_expunged": EARLY_PURGE,

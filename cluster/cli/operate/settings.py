@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from typing import Annotated
+from typing import Annotated, Any
 
 import typer
 
@@ -14,6 +14,7 @@ from mailraft.cluster.cli.session import CommandSession, DryRunOption, admin_com
 from mailraft.cluster.errors import SettingsError
 from mailraft.cluster.quantities import parse_duration_ms
 from mailraft.node.cold import settings as cold_settings
+from mailraft.node.common.leader_zones import describe_unknown_zones
 from mailraft.node.mailstore.rules import UNDELETE_WINDOW_DEFAULT_MS
 from mailraft.v1 import admin_pb2
 from mailraft.wire import limits, submissions
@@ -22,6 +23,8 @@ app = typer.Typer(
     help="Cluster-wide settings: get, set.", no_args_is_help=True, rich_markup_mode=None
 )
 
+SettingValue = int | list[str]
+
 
 @dataclass(frozen=True, slots=True)
 class ClusterSetting:
@@ -29,8 +32,8 @@ class ClusterSetting:
 
     field: str
     description: str
-    format: Callable[[int], str]
-    parse: Callable[[str], int]
+    format: Callable[[Any], str]
+    parse: Callable[[str], SettingValue]
     default: int = 0  # This value applies while the field is 0.
     zero_word: str = ""  # Without a default, this word says what 0 means.
 
@@ -38,13 +41,25 @@ class ClusterSetting:
     def name(self) -> str:
         return self.field.removesuffix("_ms")
 
-    def format_effective(self, value: int) -> str:
+    def read(self, settings: admin_pb2.Settings) -> SettingValue:
+        """Return the stored value, in a form that JSON can represent."""
+        value = getattr(settings, self.field)
+        return value if isinstance(value, int) else list(value)
+
+    def write(self, settings: admin_pb2.Settings, value: SettingValue) -> None:
+        """Replace the stored value. Raises ValueError if a number is out of range."""
+        if isinstance(value, int):
+            setattr(settings, self.field, value)
+        else:
+            getattr(settings, self.field)[:] = value
+
+    def format_effective(self, value: SettingValue) -> str:
         """Format the value that applies, in a form that `parse_typed` accepts."""
         if not value and self.zero_word:
             return self.zero_word
         return self.format(value or self.default)
 
-    def parse_typed(self, text: str) -> int:
+    def parse_typed(self, text: str) -> SettingValue:
         """Parse a value, or a word that stands for 0. Raises ValueError."""
         word = text.strip().lower()
         if word and word == ("default" if self.default else self.zero_word):
@@ -106,6 +121,19 @@ def _parse_flag(text: str) -> int:
     raise ValueError("expected yes or no")
 
 
+def _format_zones(zones: Sequence[str]) -> str:
+    return ",".join(zones) if zones else "none"
+
+
+def _parse_zones(text: str) -> list[str]:
+    if text.lower() in ("", "none"):
+        return []
+    zones = [each.strip() for each in text.split(",")]
+    if not all(zones):
+        raise ValueError("expected zones that are separated by commas, or none")
+    return zones
+
+
 # The settings that this version implements. mailraft.v1.Settings declares more.
 SETTINGS = (
     ClusterSetting("replicas_per_shard", "voters per shard: 1, 3, 5 or 7", str, _parse_number),
@@ -118,6 +146,9 @@ SETTINGS = (
         _format_duration,
         parse_duration_ms,
         zero_word="never",
+    ),
+    ClusterSetting(
+        "leader_zones", "zones whose nodes lead the shards", _format_zones, _parse_zones
     ),
     ClusterSetting(
         "auto_split", "whether shards split and move automatically", _format_flag, _parse_flag
@@ -264,12 +295,12 @@ async def get(
     requested = _find_setting(name) if name else None
     current = await session.operator.settings()
     if requested is not None:
-        value = getattr(current, requested.field)
+        value = requested.read(current)
         session.print_result(requested.format(value or requested.default), {requested.field: value})
         return
     session.print_result(f"settings etag={current.etag}", _to_json(current))
     rows: list[tuple[object, ...]] = [
-        (each.name, each.format_effective(getattr(current, each.field)), each.description)
+        (each.name, each.format_effective(each.read(current)), each.description)
         for each in SETTINGS
     ]
     session.print_table(("SETTING", "VALUE", "MEANING"), rows)
@@ -301,11 +332,12 @@ async def set_(
         name, _, text = change.partition("=")
         setting = _find_setting(name)
         try:
-            setattr(requested, setting.field, setting.parse_typed(text))
+            setting.write(requested, setting.parse_typed(text))
         except ValueError as error:
             raise SettingsError(f"invalid value for {name}: {error}, not {text!r}") from None
         fields.append(setting.field)
     await warn_of_unusual_mailboxes(session, requested)
+    await _warn_of_unknown_zones(session, requested.leader_zones)
     before = await session.operator.settings()
     requested.etag = before.etag  # Fail if someone else changes the settings concurrently.
     after = await session.operator.change_settings(requested, fields, validate=dry_run)
@@ -318,6 +350,14 @@ async def set_(
     session.print_result(", ".join(changed), _to_json(after), dry=dry_run)
 
 
+async def _warn_of_unknown_zones(session: CommandSession, zones: Sequence[str]) -> None:
+    if not zones:
+        return
+    status = await session.operator.status()
+    if problem := describe_unknown_zones([each.node for each in status.nodes], zones):
+        session.warn(problem)
+
+
 def _find_setting(name: str) -> ClusterSetting:
     for each in SETTINGS:
         if name == each.name:
@@ -328,6 +368,4 @@ def _find_setting(name: str) -> ClusterSetting:
 
 def _to_json(settings: admin_pb2.Settings) -> dict[str, object]:
     """Return the settings as JSON, with the API's field names and durations in milliseconds."""
-    return {each.field: getattr(settings, each.field) for each in SETTINGS} | {
-        "etag": settings.etag
-    }
+    return {each.field: each.read(settings) for each in SETTINGS} | {"etag": settings.etag}

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from mailraft.cluster.control.meta.nodes import edit_head
+from mailraft.cluster.control.meta.nodes import LABEL_MAX_CHARS, edit_head
 from mailraft.cluster.control.meta.state import build_level_policy
 from mailraft.internal.v1 import meta_pb2
 from mailraft.node.cold import settings as cold_settings
@@ -25,6 +25,7 @@ _SENDING_FIELDS = frozenset({"send_recipients_per_hour", "send_recipients_per_da
 SPLIT_BYTES_MIN = 1024**2
 REPLICAS = frozenset({1, 3, 5, 7})
 CONCURRENT_MOVES_MAX = 64
+LEADER_ZONES_MAX = 16
 
 
 def format_etag(head: meta_pb2.MetaHeadRecord) -> str:
@@ -60,16 +61,31 @@ def change(transaction: Transaction, command: meta_pb2.MetaCommand, _: int) -> m
         unknown |= {"purge_when_full"}.intersection(request.fields)
     if head.feature_level < feature_levels.SUBMISSIONS:
         unknown |= _SENDING_FIELDS.intersection(request.fields)
+    if head.feature_level < feature_levels.LEADER_ZONES:
+        unknown |= {"leader_zones"}.intersection(request.fields)
     if unknown or not request.fields:
         raise bad_field_error(f"update_mask: {', '.join(sorted(unknown)) or 'empty'}")
     before = build_level_policy(head)
     for name in request.fields:
-        setattr(head.settings, name, getattr(request.settings, name))
+        if name == "leader_zones":
+            head.settings.leader_zones[:] = sorted(set(request.settings.leader_zones))
+        else:
+            setattr(head.settings, name, getattr(request.settings, name))
     _check(head.settings)  # A rejection rolls the change back.
+    _check_leader_zones(head.settings)
     head.settings_version += 1
     # A new epoch distributes the policy to all nodes.
     head.epoch += build_level_policy(head) != before
     return meta_pb2.MetaReply(settings=get_current(head))
+
+
+def _check_leader_zones(settings: admin_pb2.Settings) -> None:
+    if len(settings.leader_zones) > LEADER_ZONES_MAX:
+        raise bad_field_error(f"settings.leader_zones: must have at most {LEADER_ZONES_MAX} zones")
+    if not all(0 < len(zone) <= LABEL_MAX_CHARS for zone in settings.leader_zones):
+        raise bad_field_error(
+            f"settings.leader_zones: a zone must have 1 to {LABEL_MAX_CHARS} characters"
+        )
 
 
 def _check(settings: admin_pb2.Settings) -> None:

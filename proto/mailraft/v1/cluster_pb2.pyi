@@ -216,6 +216,7 @@ class LevelPolicy(_message.Message):
     PURGE_WHEN_FULL_FIELD_NUMBER: _builtins.int
     SEND_RECIPIENTS_PER_HOUR_FIELD_NUMBER: _builtins.int
     SEND_RECIPIENTS_PER_DAY_FIELD_NUMBER: _builtins.int
+    LEADER_ZONES_FIELD_NUMBER: _builtins.int
     default_consistency: _common_pb2.Consistency.ValueType
     """The levels that apply if a request specifies none. If unset, they are SESSION and QUORUM.
     CONSISTENCY_UNSPECIFIED describes how SESSION is met for a caller without a state token.
@@ -243,6 +244,8 @@ class LevelPolicy(_message.Message):
     purge_when_full: _builtins.bool
     send_recipients_per_hour: _builtins.int
     send_recipients_per_day: _builtins.int
+    @_builtins.property
+    def leader_zones(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     def __init__(
         self,
         *,
@@ -264,10 +267,11 @@ class LevelPolicy(_message.Message):
         purge_when_full: _builtins.bool = ...,
         send_recipients_per_hour: _builtins.int = ...,
         send_recipients_per_day: _builtins.int = ...,
+        leader_zones: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["allow_accepted", b"allow_accepted", "auto_split", b"auto_split", "cold_after_ms", b"cold_after_ms", "cold_grace_ms", b"cold_grace_ms", "cold_pack_bytes", b"cold_pack_bytes", "cold_pack_wait_ms", b"cold_pack_wait_ms", "cold_recall", b"cold_recall", "cold_repack_after_ms", b"cold_repack_after_ms", "default_ack", b"default_ack", "default_consistency", b"default_consistency", "default_max_bytes", b"default_max_bytes", "default_max_messages", b"default_max_messages", "junk_expunge_after_ms", b"junk_expunge_after_ms", "purge_when_full", b"purge_when_full", "send_recipients_per_day", b"send_recipients_per_day", "send_recipients_per_hour", b"send_recipients_per_hour", "trash_expunge_after_ms", b"trash_expunge_after_ms", "undelete_window_ms", b"undelete_window_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["allow_accepted", b"allow_accepted", "auto_split", b"auto_split", "cold_after_ms", b"cold_after_ms", "cold_grace_ms", b"cold_grace_ms", "cold_pack_bytes", b"cold_pack_bytes", "cold_pack_wait_ms", b"cold_pack_wait_ms", "cold_recall", b"cold_recall", "cold_repack_after_ms", b"cold_repack_after_ms", "default_ack", b"default_ack", "default_consistency", b"default_consistency", "default_max_bytes", b"default_max_bytes", "default_max_messages", b"default_max_messages", "junk_expunge_after_ms", b"junk_expunge_after_ms", "leader_zones", b"leader_zones", "purge_when_full", b"purge_when_full", "send_recipients_per_day", b"send_recipients_per_day", "send_recipients_per_hour", b"send_recipients_per_hour", "trash_expunge_after_ms", b"trash_expunge_after_ms", "undelete_window_ms", b"undelete_window_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -650,6 +654,7 @@ class NodeStatus(_message.Message):
     CLOCK_AHEAD_MS_FIELD_NUMBER: _builtins.int
     FLUSH_MS_FIELD_NUMBER: _builtins.int
     FEATURE_LEVEL_FIELD_NUMBER: _builtins.int
+    ROUND_TRIPS_FIELD_NUMBER: _builtins.int
     reachable: _builtins.bool
     """Whether the node has responded recently, and how long ago it last did."""
     heard_age_ms: _builtins.int
@@ -673,6 +678,10 @@ class NodeStatus(_message.Message):
     """The highest feature level that the node's release supports. 0 if it was not reported."""
     @_builtins.property
     def node(self) -> Global___Node: ...
+    @_builtins.property
+    def round_trips(self) -> _containers.RepeatedCompositeFieldContainer[Global___PeerRoundTrip]:
+        """The round-trip times to at most 16 connected peers, which cover as many zones as possible."""
+
     def __init__(
         self,
         *,
@@ -688,14 +697,38 @@ class NodeStatus(_message.Message):
         clock_ahead_ms: _builtins.int = ...,
         flush_ms: _builtins.int = ...,
         feature_level: _builtins.int = ...,
+        round_trips: _abc.Iterable[Global___PeerRoundTrip] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["node", b"node"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["clock_ahead_ms", b"clock_ahead_ms", "disk_free_bytes", b"disk_free_bytes", "disk_total_bytes", b"disk_total_bytes", "disk_used_bytes", b"disk_used_bytes", "feature_level", b"feature_level", "flush_ms", b"flush_ms", "heard_age_ms", b"heard_age_ms", "leaders", b"leaders", "loop_lag_ms", b"loop_lag_ms", "node", b"node", "reachable", b"reachable", "replicas", b"replicas"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["clock_ahead_ms", b"clock_ahead_ms", "disk_free_bytes", b"disk_free_bytes", "disk_total_bytes", b"disk_total_bytes", "disk_used_bytes", b"disk_used_bytes", "feature_level", b"feature_level", "flush_ms", b"flush_ms", "heard_age_ms", b"heard_age_ms", "leaders", b"leaders", "loop_lag_ms", b"loop_lag_ms", "node", b"node", "reachable", b"reachable", "replicas", b"replicas", "round_trips", b"round_trips"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___NodeStatus: _TypeAlias = NodeStatus  # noqa: Y015
+
+@_typing.final
+class PeerRoundTrip(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NODE_ID_FIELD_NUMBER: _builtins.int
+    ROUND_TRIP_US_FIELD_NUMBER: _builtins.int
+    node_id: _builtins.int
+    round_trip_us: _builtins.int
+    """The shortest time in which the peer has acknowledged one of the latest heartbeats."""
+    def __init__(
+        self,
+        *,
+        node_id: _builtins.int = ...,
+        round_trip_us: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["node_id", b"node_id", "round_trip_us", b"round_trip_us"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___PeerRoundTrip: _TypeAlias = PeerRoundTrip  # noqa: Y015
 
 @_typing.final
 class GetShardRequest(_message.Message):
