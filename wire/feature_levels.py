@@ -102,6 +102,8 @@ WEB_SESSIONS = 5
 NODE_WEIGHTS = 6
 # On a full disk, bodies have a short grace period, and expunged messages can be purged early.
 EARLY_PURGE = 6
+# The election timeout is a cluster setting, and the length of a lease follows it.
+ELECTION_TIMEOUT = 6
 # A shard records the jumps of its clock, and can rewind it.
 CLOCK_JUMPS = 6
 # Domains and the address policy are stored, and nodes protect them from gateways.
@@ -164,6 +166,8 @@ GATED: Mapping[str, int] = MappingProxyType(
         "mailraft.internal.v1.UpdateAccount.end_web_sessions": WEB_SESSIONS,
         "mailraft.v1.Settings.leader_zones": LEADER_ZONES,
         "mailraft.v1.LevelPolicy.leader_zones": LEADER_ZONES,
+        "mailraft.v1.Settings.election_timeout_ms": ELECTION_TIMEOUT,
+        "mailraft.v1.LevelPolicy.election_timeout_ms": ELECTION_TIMEOUT,
         "mailraft.v1.Settings.purge_when_full": EARLY_PURGE,
         "mailraft.v1.LevelPolicy.purge_when_full": EARLY_PURGE,
         "mailraft.internal.v1.Command.purge_expunged": EARLY_PURGE,
@@ -321,6 +325,8 @@ UNGATED: Mapping[str, str] = MappingProxyType(
         "mailraft.internal.v1.ArchivePositionsRecord": "older nodes ignore its local key",
         "mailraft.internal.v1.ReportRequest.verify": "older nodes report without a test",
         "mailraft.internal.v1.ReportResponse.voting": "without it, a node's links are unknown",
+        "mailraft.internal.v1.AppendEntries.stream_position": "older nodes ignore it",
+        "mailraft.internal.v1.AppendReply.stream_position": "without it, each group has a window",
         "mailraft.internal.v1.AppendReply.batching": "older nodes send the commit index promptly",
         "mailraft.internal.v1.AppendReply.apply_backlog": "older nodes choose a target without it",
         "mailraft.internal.v1.ReportResponse.clocks": "older controllers raise no alarm for it",

@@ -17,7 +17,7 @@ from mailraft.node.cold import settings as cold_settings
 from mailraft.node.common.leader_zones import describe_unknown_zones
 from mailraft.node.mailstore.rules import UNDELETE_WINDOW_DEFAULT_MS
 from mailraft.v1 import admin_pb2
-from mailraft.wire import limits, submissions
+from mailraft.wire import election_timeout, limits, submissions
 
 app = typer.Typer(
     help="Cluster-wide settings: get, set.", no_args_is_help=True, rich_markup_mode=None
@@ -149,6 +149,13 @@ SETTINGS = (
     ),
     ClusterSetting(
         "leader_zones", "zones whose nodes lead the shards", _format_zones, _parse_zones
+    ),
+    ClusterSetting(
+        "election_timeout_ms",
+        "silence of a leader before an election",
+        _format_duration,
+        parse_duration_ms,
+        default=election_timeout.DEFAULT_MS,
     ),
     ClusterSetting(
         "auto_split", "whether shards split and move automatically", _format_flag, _parse_flag

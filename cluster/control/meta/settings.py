@@ -9,7 +9,7 @@ from mailraft.node.cold import settings as cold_settings
 from mailraft.node.mailstore.errors import MailstoreError, bad_field_error
 from mailraft.node.mailstore.transaction import Transaction
 from mailraft.v1 import admin_pb2, common_pb2, error_pb2
-from mailraft.wire import expiry, feature_levels
+from mailraft.wire import election_timeout, expiry, feature_levels
 
 DEFAULTS = admin_pb2.Settings(
     default_consistency=common_pb2.CONSISTENCY_SESSION,
@@ -63,6 +63,8 @@ def change(transaction: Transaction, command: meta_pb2.MetaCommand, _: int) -> m
         unknown |= _SENDING_FIELDS.intersection(request.fields)
     if head.feature_level < feature_levels.LEADER_ZONES:
         unknown |= {"leader_zones"}.intersection(request.fields)
+    if head.feature_level < feature_levels.ELECTION_TIMEOUT:
+        unknown |= {"election_timeout_ms"}.intersection(request.fields)
     if unknown or not request.fields:
         raise bad_field_error(f"update_mask: {', '.join(sorted(unknown)) or 'empty'}")
     before = build_level_policy(head)
@@ -112,6 +114,9 @@ def _check(settings: admin_pb2.Settings) -> None:
     for name in expiry.SETTINGS.values():
         if not expiry.is_valid_age(getattr(settings, name)):
             raise bad_field_error(f"settings.{name}: {expiry.AGE_RULE}")
+    timeout_ms = settings.election_timeout_ms or election_timeout.DEFAULT_MS
+    if not election_timeout.DEFAULT_MS <= timeout_ms <= election_timeout.MAX_MS:
+        raise bad_field_error("settings.election_timeout_ms: must be from 400 ms to 4 s")
     if 0 < settings.split_bytes < SPLIT_BYTES_MIN:
         raise bad_field_error("settings.split_bytes: must be at least 1 MiB")
     if settings.cold_after_ms and settings.cold_recall:

@@ -104,6 +104,7 @@ def build_level_policy(head: meta_pb2.MetaHeadRecord) -> cluster_pb2.LevelPolicy
         send_recipients_per_hour=head.settings.send_recipients_per_hour,
         send_recipients_per_day=head.settings.send_recipients_per_day,
         leader_zones=head.settings.leader_zones,
+        election_timeout_ms=head.settings.election_timeout_ms,
         auto_split=head.settings.auto_split,
         trash_expunge_after_ms=head.settings.trash_expunge_after_ms,
         junk_expunge_after_ms=head.settings.junk_expunge_after_ms,

@@ -423,12 +423,17 @@ class AppendEntries(_message.Message):
     ENTRIES_FIELD_NUMBER: _builtins.int
     REPLICATED_INDEX_FIELD_NUMBER: _builtins.int
     BASE_CONFIGURATION_FIELD_NUMBER: _builtins.int
+    STREAM_POSITION_FIELD_NUMBER: _builtins.int
     prev_log_index: _builtins.int
     prev_log_term: _builtins.int
     commit_index: _builtins.int
     replicated_index: _builtins.int
     """Sent only to a witness: the index up to which the log is committed and durable on every full
     voter. The witness may discard its entries up to this index.
+    """
+    stream_position: _builtins.int
+    """The position of this message among the appends of all groups to the same node. It grows with
+    each message and with the size of its entries. Releases before 0.7.0 send 0.
     """
     @_builtins.property
     def entries(self) -> _containers.RepeatedCompositeFieldContainer[Global___LogEntry]: ...
@@ -448,10 +453,11 @@ class AppendEntries(_message.Message):
         entries: _abc.Iterable[Global___LogEntry] | None = ...,
         replicated_index: _builtins.int = ...,
         base_configuration: Global___Configuration | None = ...,
+        stream_position: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["base_configuration", b"base_configuration"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["base_configuration", b"base_configuration", "commit_index", b"commit_index", "entries", b"entries", "prev_log_index", b"prev_log_index", "prev_log_term", b"prev_log_term", "replicated_index", b"replicated_index"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["base_configuration", b"base_configuration", "commit_index", b"commit_index", "entries", b"entries", "prev_log_index", b"prev_log_index", "prev_log_term", b"prev_log_term", "replicated_index", b"replicated_index", "stream_position", b"stream_position"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -470,6 +476,7 @@ class AppendReply(_message.Message):
     AMNESIC_FIELD_NUMBER: _builtins.int
     REPLICATED_INDEX_FIELD_NUMBER: _builtins.int
     APPLY_BACKLOG_FIELD_NUMBER: _builtins.int
+    STREAM_POSITION_FIELD_NUMBER: _builtins.int
     BATCHING_FIELD_NUMBER: _builtins.int
     success: _builtins.bool
     match_index: _builtins.int
@@ -486,6 +493,10 @@ class AppendReply(_message.Message):
     """Sent only by a witness: the highest AppendEntries.replicated_index that it has received."""
     apply_backlog: _builtins.bool
     """True if the sender has many committed entries left to apply, so it would be a poor leader."""
+    stream_position: _builtins.int
+    """The stream_position of the append that this reply answers. It is 0 if the reply answers none,
+    and from releases before 0.7.0.
+    """
     batching: _builtins.bool
     """True if nothing waits for the sender to apply entries, so the leader may delay an append that
     carries only the commit index.
@@ -500,11 +511,12 @@ class AppendReply(_message.Message):
         amnesic: _builtins.bool = ...,
         replicated_index: _builtins.int = ...,
         apply_backlog: _builtins.bool = ...,
+        stream_position: _builtins.int = ...,
         batching: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["amnesic", b"amnesic", "apply_backlog", b"apply_backlog", "batching", b"batching", "commit_index", b"commit_index", "match_index", b"match_index", "replicated_index", b"replicated_index", "retry_index", b"retry_index", "success", b"success"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["amnesic", b"amnesic", "apply_backlog", b"apply_backlog", "batching", b"batching", "commit_index", b"commit_index", "match_index", b"match_index", "replicated_index", b"replicated_index", "retry_index", b"retry_index", "stream_position", b"stream_position", "success", b"success"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
