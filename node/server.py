@@ -66,6 +66,7 @@ from mailraft.node.common.interfaces import (
     ReplicaId,
     StateMachine,
 )
+from mailraft.node.common.leader_zones import list_preferred_nodes
 from mailraft.node.common.metrics import NodeMetrics
 from mailraft.node.common.throttle import BackgroundBudget, Throttle
 from mailraft.node.consensus.host import RaftHost
@@ -447,7 +448,7 @@ class NodeServer:
             self._hosting,
             removal,
             self._streams,
-            listeners=(self.search_index.refresh, self.splitter.wake),
+            listeners=(self.search_index.refresh, self.splitter.wake, self._adopt_leader_zones),
         ).declare_task()
         yield declare_clock_check(self._clocks, runtime.transfer_all_leadership)
         yield declare_disk_check(
@@ -797,6 +798,9 @@ class NodeServer:
         return await self._positions.query_others(
             own, group, count, within_s=deadline_s - self.now_s()
         )
+
+    def _adopt_leader_zones(self) -> None:
+        self._runtime.host.prefer_leaders(list_preferred_nodes(self.cluster.current()))
 
     def policy(self) -> cluster_pb2.LevelPolicy:
         return self.cluster.current().policy

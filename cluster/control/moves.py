@@ -187,7 +187,8 @@ def _remove_voter(
         ready = [each for each in caught_up if is_ready_to_lead(observed, leader, each)]
         if not ready:
             return _report_progress(record, 2, "waiting for another replica to apply its log")
-        transfer_target = max(ready, key=lambda each: _get_match_index(leader, each))
+        preferred = [each for each in ready if get_node_number(each) in observed.preferred_nodes]
+        transfer_target = max(preferred or ready, key=lambda each: _get_match_index(leader, each))
         return TransferLeaderAction(get_node_number(old), leader.group, transfer_target)
     return build_change(leader, remaining, learners)
 

@@ -184,10 +184,11 @@ def _list_wanted_moves(observed: ClusterObservation, without: set[int] | None) -
     replicas: a replica that cannot be placed elsewhere stays. The result is empty if the nodes
     allow no valid placement.
     """
+    leader_zones = observed.map.policy.leader_zones
     nodes = [
-        replace(PlacementNode.from_proto(each), state=cluster_pb2.NODE_STATE_DRAINED)
+        replace(PlacementNode.from_proto(each, leader_zones), state=cluster_pb2.NODE_STATE_DRAINED)
         if observed.is_unreachable(each.id) and each.state == cluster_pb2.NODE_STATE_ACTIVE
-        else PlacementNode.from_proto(each)
+        else PlacementNode.from_proto(each, leader_zones)
         for each in observed.map.nodes
         if each.id not in (without or set())
     ]

@@ -11,6 +11,7 @@ from mailraft.cluster.control.topology import witnesses
 from mailraft.cluster.control.topology.zones import PlacementNode
 from mailraft.internal.v1 import control_pb2, meta_pb2, split_pb2
 from mailraft.node.common.interfaces import GroupId, ReplicaId
+from mailraft.node.common.leader_zones import list_preferred_nodes
 from mailraft.v1 import admin_pb2, cluster_pb2, job_pb2
 
 # Nodes report twice a second, or every two seconds while the cluster is idle. A node whose last
@@ -32,6 +33,8 @@ class ClusterTrends:
     # The shards whose split was cancelled recently.
     paused_shards: frozenset[GroupId] = frozenset()
     is_rebalance_due: bool = False
+    # The nodes that have recently been unfit to lead.
+    recovering_nodes: frozenset[int] = frozenset()
     # The voters that have stayed behind their leaders.
     lagging_replicas: frozenset[tuple[GroupId, ReplicaId]] = frozenset()
     # The nodes whose disks have stayed nearly full although no replica was leaving them.
@@ -61,6 +64,11 @@ class ClusterObservation:
     def groups(self) -> list[cluster_pb2.Shard]:
         """All Raft groups: the meta group first, then the mail shards."""
         return [self.map.meta, *self.map.shards]
+
+    @cached_property
+    def preferred_nodes(self) -> frozenset[int]:
+        """The nodes that `leader_zones` prefers as leaders, whether or not they are healthy."""
+        return list_preferred_nodes(self.map)
 
     @cached_property
     def move_jobs(self) -> list[meta_pb2.MetaJobRecord]:

@@ -17,10 +17,12 @@ from mailraft.cluster.control.disk_alarms import iter_space_alarms
 from mailraft.cluster.control.moves import is_caught_up
 from mailraft.cluster.control.node_jobs import META_REPLICATION
 from mailraft.cluster.control.observed import ClusterObservation
+from mailraft.cluster.control.round_trips import list_round_trips
 from mailraft.cluster.control.topology.zones import PlacementNode
 from mailraft.cluster.control.upgrades import get_enabled_level
 from mailraft.internal.v1 import control_pb2
 from mailraft.node.common.interfaces import META_GROUP, get_node_number, is_witness
+from mailraft.node.common.leader_zones import describe_unknown_zones
 from mailraft.node.engine.backend import DiskUsage
 from mailraft.node.engine.disk_space import is_nearly_full
 from mailraft.v1 import admin_pb2, cluster_pb2
@@ -89,6 +91,7 @@ def _build_node_status(
         clock_ahead_ms=report.clock_ahead_ms,
         feature_level=report.feature_level,
         flush_ms=report.flush_ms,
+        round_trips=list_round_trips(observed, node.id),
     )
 
 
@@ -172,6 +175,8 @@ def _iter_alarms(
     )
     yield from iter_space_alarms(observed)
     yield from iter_clock_alarms(observed)
+    if message := describe_unknown_zones(observed.map.nodes, observed.map.policy.leader_zones):
+        yield admin_pb2.Alarm(id="leader-zone-unknown", severity=_WARNING, message=message)
     for kind, groups, problem in iter_backup_problems(observed):
         yield from _iter_shard_alarms(kind, _WARNING, groups, problem)
     differing = {

@@ -11,6 +11,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from mailraft.cluster.control import leader_load, moves, node_jobs, split_policy, splits
+from mailraft.cluster.control.leader_preference import is_fit_to_lead, narrow_candidates
 from mailraft.cluster.control.observed import (
     ActionPlan,
     ChangeMembersAction,
@@ -23,11 +24,11 @@ from mailraft.cluster.control.observed import (
     TransferLeaderAction,
 )
 from mailraft.cluster.control.topology.leaders import spread_leaders
+from mailraft.cluster.control.topology.placement import Placement
 from mailraft.cluster.control.topology.zones import PlacementError, PlacementNode, Topology
 from mailraft.internal.v1 import control_pb2
 from mailraft.node.common.interfaces import META_GROUP, get_node_number, is_witness
 from mailraft.node.consensus import forcing
-from mailraft.node.peers.clocks import SKEW_MS_MAX
 from mailraft.v1 import cluster_pb2
 
 # Each round of transfers makes the nodes check all their replicas, so many shards need few rounds.
@@ -148,7 +149,7 @@ def _plan_stray_learner_removals(observed: ClusterObservation) -> Iterator[Chang
 
 def _plan_leader_transfers(observed: ClusterObservation) -> list[TransferLeaderAction]:
     """Plan leadership transfers that balance the shard leaders and put the meta leader on an active
-    node.
+    node, within the leader zones if possible.
     """
     leading: dict[int, control_pb2.ReplicaReport] = {}
     for group in observed.groups:
@@ -158,10 +159,7 @@ def _plan_leader_transfers(observed: ClusterObservation) -> list[TransferLeaderA
     eligible = [
         PlacementNode.from_proto(each)
         for each in observed.map.nodes
-        if observed.is_reachable(each.id)
-        and abs(observed.reports[each.id].clock_ahead_ms) <= SKEW_MS_MAX
-        and not observed.reports[each.id].disk_full
-        and not observed.has_slow_disk(each.id)
+        if is_fit_to_lead(observed, each.id)
     ]
     current = {
         group: (get_node_number(leader.replica_id), *_list_transfer_candidates(observed, leader))
@@ -170,21 +168,24 @@ def _plan_leader_transfers(observed: ClusterObservation) -> list[TransferLeaderA
     }
     full_nodes = [each for each in eligible if not each.witness]
     accepting = {each.id for each in full_nodes if each.can_accept}
+    allowed = {
+        shard: narrow_candidates(observed, leading[shard], nodes, accepting)
+        for shard, nodes in current.items()
+    }
+    # The two sides of a split stay together until both can be led from the leader zones.
     pinned = splits.pin_leaders(observed, current, accepting)
+    pinned |= splits.pin_leaders(observed, allowed, accepting)
     for shard, nodes in current.items():
         # A new leader would lack the log that this one keeps for the learner's snapshot.
         if leading[shard].configuration.learners and nodes[0] in accepting:
             pinned.setdefault(shard, nodes[:1])
     # The pinned shards come first, because a plan contains only a few transfers.
-    desired = pinned | _choose_shard_leaders(current | pinned, full_nodes)
+    desired = pinned | _choose_shard_leaders(observed, allowed | pinned, current, full_nodes)
     if all(nodes[0] == current[shard][0] for shard, nodes in desired.items()):
         desired |= leader_load.choose_exchange(observed, desired, accepting)
     meta = leading.get(META_GROUP)
     if meta is not None:
-        holders = (get_node_number(meta.replica_id), *_list_transfer_candidates(observed, meta))
-        receivers = {each.id for each in eligible if each.can_accept}
-        new_leader = next((node for node in holders if node in receivers), holders[0])
-        desired[META_GROUP] = (new_leader,)
+        desired[META_GROUP] = (_choose_meta_leader(observed, meta, eligible),)
     transfers = []
     for number, (node, *_) in desired.items():
         leader = leading[number]
@@ -194,14 +195,40 @@ def _plan_leader_transfers(observed: ClusterObservation) -> list[TransferLeaderA
     return transfers
 
 
+def _choose_meta_leader(
+    observed: ClusterObservation, leader: control_pb2.ReplicaReport, eligible: list[PlacementNode]
+) -> int:
+    holders = (get_node_number(leader.replica_id), *_list_transfer_candidates(observed, leader))
+    receivers = {each.id for each in eligible if each.can_accept}
+    allowed = narrow_candidates(observed, leader, holders, receivers)
+    return next((node for node in allowed if node in receivers), holders[0])
+
+
 def _choose_shard_leaders(
-    current: dict[int, tuple[int, ...]], eligible: list[PlacementNode]
+    observed: ClusterObservation,
+    allowed: Placement,
+    current: Placement,
+    eligible: list[PlacementNode],
 ) -> dict[int, tuple[int, ...]]:
+    """Balance the leaders in the leader zones, and separately those that must be elsewhere."""
+    inside = [each for each in eligible if each.id in observed.preferred_nodes]
+    outside = [each for each in eligible if each.id not in observed.preferred_nodes]
+    inside_ids = {each.id for each in inside}
+    led_inside = {shard: nodes for shard, nodes in allowed.items() if nodes[0] in inside_ids}
+    led_outside = {shard: nodes for shard, nodes in allowed.items() if shard not in led_inside}
+    return _balance(led_inside, current, inside) | _balance(led_outside, current, outside)
+
+
+def _balance(
+    allowed: Placement, current: Placement, eligible: list[PlacementNode]
+) -> dict[int, tuple[int, ...]]:
+    if not allowed:
+        return {}
     try:
-        shares = Topology(eligible, 1).shares(max(1, len(current)))
+        shares = Topology(eligible, 1).shares(len(allowed))
     except PlacementError:
         return {}
-    return spread_leaders(current, eligible, shares, current) if current else {}
+    return spread_leaders(allowed, eligible, shares, current)
 
 
 def _list_transfer_candidates(

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Hashable, Iterable
 from typing import Generic, TypeVar
 
-from mailraft.cluster.control import disk_budget, leader_load, split_policy
+from mailraft.cluster.control import disk_budget, leader_load, leader_preference, split_policy
 from mailraft.cluster.control.observed import ClusterObservation
 from mailraft.cluster.control.replication_lag import ReplicationLagTracker
 from mailraft.internal.v1.split_pb2 import SPLIT_PHASE_COMMITTED
@@ -52,6 +52,7 @@ class TrendTracker:
         self._busy_nodes = _ConditionTimer[int](SUSTAINED_S)
         self._paused_until_s: dict[GroupId, float] = {}
         self._next_rebalance_s = 0.0
+        self._recovering_until_s: dict[int, float] = {}
         self._lag = ReplicationLagTracker()
         self._starved_copies = _ConditionTimer[tuple[int, GroupId]](SHORTAGE_S)
         self._crowded_nodes = _ConditionTimer[int](SHORTAGE_S)
@@ -86,6 +87,15 @@ class TrendTracker:
         # The budget is computed once, so the proven sizes must be known before its first use.
         self._update_copies(observed, now_s)
         self._update_disks(observed, now_s)
+        self._update_recoveries(observed, now_s)
+
+    def _update_recoveries(self, observed: ClusterObservation, now_s: float) -> None:
+        until_s = {node: end_s for node, end_s in self._recovering_until_s.items() if end_s > now_s}
+        for node in observed.map.nodes:
+            if not leader_preference.is_fit_to_lead(observed, node.id):
+                until_s[node.id] = now_s + leader_preference.RECOVERY_S
+        self._recovering_until_s = until_s
+        observed.trends.recovering_nodes = frozenset(until_s)
 
     def _update_copies(self, observed: ClusterObservation, now_s: float) -> None:
         paused = ((node, each.group) for node, each in observed.paused_copies)

@@ -61,6 +61,11 @@ RUNBOOKS: Mapping[str, AlarmRunbook] = {
         ("mailraft node status NODE", "mailraft doctor"),
         "docs/alerts.md#mailraftreplicanotvoting",
     ),
+    "leader-zone-unknown": AlarmRunbook(
+        "Correct the cluster setting leader_zones, or add a node to the zone.",
+        ("mailraft settings get leader_zones", "mailraft cluster status"),
+        "docs/sites.md",
+    ),
     "node-too-old": AlarmRunbook(
         "Install the release of the other nodes on this node's host.",
         ("mailraft upgrade status",),

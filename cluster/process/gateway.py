@@ -81,6 +81,7 @@ class GatewayProcess:
             insecure=settings.insecure,
             deadline_s=DEADLINE_S,
             lease_reads=settings.lease_reads,
+            zone=settings.zone,
         )
         metrics.register(self._client, registry)
         options = GatewayOptions(
@@ -200,6 +201,7 @@ def _build_grpc_options(settings: GatewaySettings, log_key: bytes) -> GrpcOption
         account_key=log_key,
         connections_max=settings.connections_max,
         caller_limits=build_caller_limits(settings),
+        zone=settings.zone,
         drain_s=min(DRAIN_S, settings.stop_grace_s),
     )
 

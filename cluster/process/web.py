@@ -78,6 +78,7 @@ class WebProcess:
             # A request must see what another web process or a command has just written.
             reads={"consistency": Consistency.LEASE},
             lease_reads=settings.lease_reads,
+            zone=settings.zone,
         )
         metrics.register(self._client, registry)
         self._server = WebServer(self._client, options)

@@ -122,6 +122,8 @@ def _render_gateways(plan: HostPlan, source: Path) -> Iterator[RenderedProcess]:
     # Before the upgrade is final, a host may return to a release that rejects this setting.
     if plan.cluster_map.feature_level >= feature_levels.DOMAINS:
         defaults["publish_address_settings"] = True
+    if plan.host.zone and plan.cluster_map.feature_level >= feature_levels.LEADER_ZONES:
+        defaults["zone"] = plan.host.zone
     custom = merge(description.gateway, plan.host.gateway)
     for index in range(count):
         number = index + 1 if index else 0

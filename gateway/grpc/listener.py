@@ -38,6 +38,7 @@ class GrpcOptions:
     connections_max: int = CONNECTIONS_MAX
     caller_limits: CallerLimits = field(default_factory=CallerLimits)
     drain_s: float = service.DRAIN_S
+    zone: str = ""
 
 
 class GrpcListener:
@@ -47,7 +48,9 @@ class GrpcListener:
         self._options = options
         self._registry = registry
         self._router: service.RouterServer | None = None
-        self.client = create_client(options.servers, options.credentials, STORE_DEADLINE_S)
+        self.client = create_client(
+            options.servers, options.credentials, STORE_DEADLINE_S, options.zone
+        )
         self.advertise_address = options.advertise_address
 
     async def start(self, servicers: Sequence[object]) -> str:
@@ -65,6 +68,7 @@ class GrpcListener:
                 connections_max=options.connections_max,
                 caller_limits=options.caller_limits,
                 seeds=options.servers,
+                zone=options.zone,
                 serve_gateway_call=ServicerTable(servicers, self.client).serve,
             )
         except CannotListenError as error:
@@ -90,11 +94,15 @@ class GrpcListener:
 
 
 def create_client(
-    servers: Sequence[str], credentials: AnyCredentials, deadline_s: float
+    servers: Sequence[str], credentials: AnyCredentials, deadline_s: float, zone: str = ""
 ) -> DelegatingClient:
     """Return a client that has the credentials of a listener."""
     if isinstance(credentials, Insecure):
-        return DelegatingClient(servers, insecure=True, deadline_s=deadline_s)
+        return DelegatingClient(servers, insecure=True, deadline_s=deadline_s, zone=zone)
     return DelegatingClient(
-        servers, certs=credentials.directory, name=credentials.name, deadline_s=deadline_s
+        servers,
+        certs=credentials.directory,
+        name=credentials.name,
+        deadline_s=deadline_s,
+        zone=zone,
     )

@@ -100,7 +100,10 @@ class VotingMonitor(Collector):
             silent_s = now_s() - max(acknowledged_s, self._started_s)
             links.append(
                 control_pb2.LinkReport(
-                    node_id=peer.node, up=acknowledged_s >= since_s, silent_ms=int(silent_s * 1000)
+                    node_id=peer.node,
+                    up=acknowledged_s >= since_s,
+                    silent_ms=int(silent_s * 1000),
+                    round_trip_us=int(self._host.get_round_trip_s(peer.node) * 1_000_000),
                 )
             )
         return links

@@ -8,6 +8,7 @@ one of the two is in the caller's zone.
 
 from __future__ import annotations
 
+import logging
 import time
 from collections.abc import Callable, Hashable, Sequence
 from random import Random
@@ -25,6 +26,8 @@ from mailraft.router.core.retries import RetryState
 from mailraft.router.core.table import CLUSTER, Endpoint, RoutingTable
 from mailraft.v1 import cluster_pb2
 from mailraft.wire import errors
+
+log = logging.getLogger(__name__)
 
 # A replica in another zone is chosen only if the local replica costs more than this multiple.
 REMOTE_ZONE_PENALTY = 3.0
@@ -57,6 +60,8 @@ class Balancer:
         self.stale_routes = 0  # This counts calls that a node rejected because its map is newer.
         self._degraded_until_s: dict[int, float] = {}
         self._survivors: dict[int, tuple[Endpoint, float]] = {}  # Each has its expiry time.
+        self._is_zone_unknown = False
+        self._check_zone()
 
     def install(self, cluster_map: cluster_pb2.ClusterMap) -> set[str] | None:
         """Install a cluster map if it is newer, and its leader hints in any case.
@@ -68,7 +73,21 @@ class Balancer:
             return None
         addresses = {endpoint.address for endpoint in self.table.topology.cluster_endpoints}
         self.loads.retain(addresses)
+        self._check_zone()
         return addresses
+
+    def _check_zone(self) -> None:
+        """Warn once if no node is in the caller's zone, which is probably misspelled."""
+        if not self.zone or not self.table.epoch:  # A placeholder map has no epoch and no zones.
+            return
+        zones = {endpoint.zone for endpoint in self.table.topology.cluster_endpoints}
+        if self.zone not in zones and not self._is_zone_unknown:
+            log.warning(
+                "no node is in the zone %r, so reads prefer no replica; the zones of the nodes: %s",
+                self.zone,
+                ", ".join(sorted(zones - {""})) or "none",
+            )
+        self._is_zone_unknown = self.zone not in zones
 
     def record_success(
         self, destination: Destination, endpoint: Endpoint, latency_s: float, hedge_key: Hashable

@@ -63,11 +63,16 @@ class ControlWorld:
     """A simulated cluster with a controller.
 
     `hosts` names the host of each node, starting with node 1. An empty name means a separate host.
-    `witnesses` are the numbers of the witness nodes.
+    `witnesses` are the numbers of the witness nodes. `zones` names the zone of each node, if any.
     """
 
     def __init__(
-        self, seed: int, hosts: Sequence[str], shards: int, witnesses: Sequence[int] = ()
+        self,
+        seed: int,
+        hosts: Sequence[str],
+        shards: int,
+        witnesses: Sequence[int] = (),
+        zones: Sequence[str] = (),
     ) -> None:
         self.random = Random(seed)
         self.step_number = 0
@@ -83,6 +88,7 @@ class ControlWorld:
                     name=f"n{number}",
                     address=f"n{number}:1",
                     host=host,
+                    zone=zones[number - 1] if zones else "",
                     weight_milli=1_000,
                     state=_ACTIVE,
                     witness=number in witnesses,

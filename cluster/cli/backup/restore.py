@@ -361,7 +361,8 @@ async def _restore_settings(
     is_chosen = bool(current.cold_after_ms or current.cold_recall)
     cold = ColdSettings.from_policy(current if is_chosen else saved)
     moves = uses_bucket and not cold.recall
-    skipped = ("etag", *(() if moves and not is_chosen else FIELDS))
+    # The saved leader zones may be the very site that was lost.
+    skipped = ("etag", "leader_zones", *(() if moves and not is_chosen else FIELDS))
     names = [each.name for each in saved.DESCRIPTOR.fields if each.name not in skipped]
     changed = [name for name in names if getattr(current, name) != getattr(saved, name)]
     if changed:

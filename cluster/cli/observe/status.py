@@ -7,6 +7,7 @@ from importlib import metadata
 import typer
 
 from mailraft.cluster.cli import describe
+from mailraft.cluster.cli.observe import site_tables
 from mailraft.cluster.cli.output import Output, OutputOption, print_result
 from mailraft.cluster.cli.session import CommandSession, admin_command
 from mailraft.cluster.errors import ExitCode
@@ -22,6 +23,9 @@ alarm = typer.Typer(help="Alarms: list.", no_args_is_help=True, rich_markup_mode
 @admin_command
 async def cluster_status(session: CommandSession) -> None:
     """Show the status of the cluster and its nodes.
+
+    It includes the round-trip times between the nodes, and whether the cluster would survive the
+    loss of each zone.
 
     The exit status is 0 for OK, 1 for DEGRADED and 3 for UNAVAILABLE. DEGRADED means that all
     accounts are available, but a node is unreachable or another alarm is active. UNAVAILABLE means
@@ -46,11 +50,14 @@ async def cluster_status(session: CommandSession) -> None:
             }
             for each in status.shards
         ],
+        **site_tables.sites_to_json(status),
     }
     _print_with_alarms(session, status.summary, document, status)
     session.print_table(
         describe.NODE_HEADERS, [describe.format_node_row(each) for each in status.nodes]
     )
+    session.print_table(site_tables.ZONE_HEADERS, site_tables.format_zone_rows(status))
+    session.print_table(site_tables.LINK_HEADERS, site_tables.format_link_rows(status))
     raise typer.Exit(status.exit_code)
 
 

@@ -180,7 +180,7 @@ def _compute_skew(
         if move.shard in nodes_by_shard:
             nodes_by_shard[move.shard] -= {move.from_node_id}
             nodes_by_shard[move.shard] |= {move.to_node_id} - {0}
-    nodes = [PlacementNode.from_proto(each.node) for each in cluster.nodes]
+    nodes = [PlacementNode.from_proto(each.node, settings.leader_zones) for each in cluster.nodes]
     nodes = select_shard_nodes(nodes, settings.replicas_per_shard)
     hosts = len({node.host_key for node in nodes if node.can_accept})
     replication = max(1, min(settings.replicas_per_shard, hosts))

@@ -3,13 +3,16 @@
 Two replicas of a shard never share a host. Replicas are spread over the zones as evenly as the
 zones' hosts allow, which is one per zone if there are enough zones. Losing a zone therefore loses
 as few replicas as possible.
+
+If even spreading leaves a choice, the leader zones get up to a majority of each shard's replicas,
+so that a leader there can commit without waiting for another zone.
 """
 
 from __future__ import annotations
 
 import itertools
 from collections import Counter
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass
 
 from mailraft.router.core.ring import WEIGHT_SHARE_MILLI
@@ -36,12 +39,18 @@ class PlacementNode:
     weight_milli: int = WEIGHT_SHARE_MILLI
     state: cluster_pb2.NodeState.ValueType = cluster_pb2.NODE_STATE_ACTIVE
     witness: bool = False
+    in_leader_zone: bool = False
 
     @classmethod
-    def from_proto(cls, node: cluster_pb2.Node) -> PlacementNode:
+    def from_proto(
+        cls, node: cluster_pb2.Node, leader_zones: Collection[str] = ()
+    ) -> PlacementNode:
         """Convert a node of the cluster map. A node without a state, as in 0.1.0, is active."""
         state = node.state or cluster_pb2.NODE_STATE_ACTIVE
-        return cls(node.id, node.zone, node.host, node.weight_milli, state, node.witness)
+        in_leader_zone = node.zone in leader_zones and not node.witness
+        return cls(
+            node.id, node.zone, node.host, node.weight_milli, state, node.witness, in_leader_zone
+        )
 
     @property
     def host_key(self) -> str:
@@ -99,6 +108,18 @@ class Topology:
         )
         # This many zones get one additional replica.
         self._extra = replication - self._count_placed(self._level)
+        self._leader_zones = {node.zone_key for node in self.nodes.values() if node.in_leader_zone}
+        self._reserved = self._count_reserved()
+
+    def _count_reserved(self) -> int:
+        """Return how many of the additional replicas must be in leader zones."""
+        placed = sum(min(len(self._hosts[zone]), self._level) for zone in self._leader_zones)
+        missing = max(0, self.replication // 2 + 1 - placed)
+        # The replacement of a lost replica must not wait for a node that is down or drained.
+        accepting = _group_hosts_by_zone(node for node in self.nodes.values() if node.can_accept)
+        available = sum(len(accepting.get(zone, ())) > self._level for zone in self._leader_zones)
+        # Balancing divides by each node's share, so one replica remains for the other zones.
+        return min(missing, available, self._extra, self.replication - 1)
 
     def _count_placed(self, level: int) -> int:
         return sum(min(len(hosts), level) for hosts in self._hosts.values())
@@ -116,12 +137,17 @@ class Topology:
                 if self._host_of[other] == host:
                     return False
                 in_zone += 1
-        if not self._level:
+        if not self._level and not self._reserved:
             return not in_zone
         if in_zone != self._level:
             return in_zone < self._level
         counts = Counter(self._zone_of[other] for other in other_nodes)
-        return sum(count > self._level for count in counts.values()) < self._extra
+        with_extra = {each for each, count in counts.items() if count > self._level}
+        if len(with_extra) >= self._extra:
+            return False
+        if zone in self._leader_zones:
+            return True
+        return len(with_extra - self._leader_zones) < self._extra - self._reserved
 
     def shares(self, shards: int) -> dict[int, float]:
         """Return how many replicas each node should hold: by weight, as far as the rules allow.
@@ -129,16 +155,9 @@ class Topology:
         A host holds at most one replica of each shard, and a zone holds the number that even
         spreading requires, regardless of its weight.
         """
-        zones = list(self._hosts.values())
-        max_per_zone = self._level + (1 if self._extra else 0)
-        in_zones = _split(
-            shards * self.replication,
-            [_sum_weights(itertools.chain(*hosts.values())) for hosts in zones],
-            [shards * min(len(hosts), self._level) for hosts in zones],
-            [shards * min(len(hosts), max_per_zone) for hosts in zones],
-        )
         node_shares = {}
-        for in_zone, hosts in zip(in_zones, zones, strict=True):
+        for zone, in_zone in self._compute_zone_shares(shards).items():
+            hosts = self._hosts[zone]
             weights = [_sum_weights(nodes) for nodes in hosts.values()]
             on_hosts = _split(in_zone, weights, [0] * len(hosts), [shards] * len(hosts))
             for on_host, weight, nodes in zip(on_hosts, weights, hosts.values(), strict=True):
@@ -146,6 +165,28 @@ class Topology:
                     # Rounded, so that 49 is never 49.000000001, whose ceiling is 50.
                     node_shares[node.id] = round(on_host * node.weight_milli / weight, 9)
         return node_shares
+
+    def _compute_zone_shares(self, shards: int) -> dict[str, float]:
+        shares = self._divide(list(self._hosts), shards, self.replication)
+        inside = [zone for zone in self._hosts if zone in self._leader_zones]
+        outside = [zone for zone in self._hosts if zone not in self._leader_zones]
+        required = self._reserved + sum(min(len(self._hosts[zone]), self._level) for zone in inside)
+        if sum(shares[zone] for zone in inside) < shards * required - _EXACT:
+            shares |= self._divide(inside, shards, required)
+            shares |= self._divide(outside, shards, self.replication - required)
+        return shares
+
+    def _divide(self, names: Sequence[str], shards: int, replicas: int) -> dict[str, float]:
+        """Divide this many replicas of every shard among the named zones."""
+        zones = [self._hosts[name] for name in names]
+        max_per_zone = self._level + (1 if self._extra else 0)
+        parts = _split(
+            shards * replicas,
+            [_sum_weights(itertools.chain(*hosts.values())) for hosts in zones],
+            [shards * min(len(hosts), self._level) for hosts in zones],
+            [shards * min(len(hosts), max_per_zone) for hosts in zones],
+        )
+        return dict(zip(names, parts, strict=True))
 
 
 def _group_hosts_by_zone(

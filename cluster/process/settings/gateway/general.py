@@ -18,6 +18,12 @@ class FrontendSettings(ProcessSettings):
 
     Separate several addresses with commas to provide fallbacks.
     """
+    zone: str = ""
+    """The zone in which the process runs, named as in the cluster map.
+
+    Reads that any replica may serve go to a replica in this zone unless it is busy. A zone that no
+    node has is logged as a warning.
+    """
     lease_reads: bool = True
     """Read at the consistency level LEASE, which saves a round trip between nodes per command.
 

@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any, Self
 
 import pytest
+from google.protobuf.field_mask_pb2 import FieldMask
 from typer.testing import CliRunner, Result
 
 from mailraft.cluster.cli import app
@@ -123,8 +124,7 @@ class FakeCluster:
             "settings", {each: getattr(new_settings, each) for each in fields}, validate=validate
         )
         result = await self.settings()
-        for each in fields:
-            setattr(result, each, getattr(new_settings, each))
+        FieldMask(paths=fields).MergeMessage(new_settings, result, replace_repeated_field=True)
         return result
 
     async def job(self, job_id: str) -> job_pb2.Job:
@@ -443,3 +443,18 @@ def test_node_config_cannot_be_combined_with_a_subcommand() -> None:
     """`mailraft node --config` is a usage error if a subcommand follows."""
     result = run("node", "--config", "node.toml", "list")
     assert result.exit_code == ExitCode.USAGE
+
+
+def test_leader_zones_are_set_as_a_list(cluster: FakeCluster) -> None:
+    """An unknown zone causes a warning, `none` clears the list, and an empty name is an error."""
+    cluster.observation.map.nodes[0].zone = "a"
+    result = run("settings", "set", "leader_zones=a, x")
+    assert result.stdout == "leader_zones none→a,x\n"
+    assert "names x, where there is no node" in result.stderr
+    result = run("settings", "set", "leader_zones=a", "-o", "json")
+    assert json.loads(result.stdout)["leader_zones"] == ["a"]
+    assert not result.stderr
+    assert run("settings", "set", "leader_zones=none").exit_code == ExitCode.OK
+    assert cluster.changed[-1] == ("settings", {"leader_zones": []})
+    assert run("settings", "get", "leader_zones").stdout == "none\n"
+    assert run("settings", "set", "leader_zones=a,,b").exit_code == ExitCode.USAGE

@@ -1,0 +1,58 @@
+"""Derives from a cluster's status how far apart its nodes are, and which zones it depends on."""
+
+from __future__ import annotations
+
+from collections.abc import Set
+from dataclasses import dataclass
+
+from mailraft.cluster.ops.status import ClusterStatus
+from mailraft.v1 import cluster_pb2
+
+_NOT_VOTING = (
+    cluster_pb2.REPLICA_STATE_INSTALLING,
+    cluster_pb2.REPLICA_STATE_UNREACHABLE,
+    cluster_pb2.REPLICA_STATE_CORRUPT,
+)
+
+
+@dataclass(frozen=True, slots=True)
+class ZoneSummary:
+    """A zone, with the groups that would have no quorum if it failed now."""
+
+    name: str
+    nodes: list[int]
+    leaders: int
+    dependent_groups: list[int]
+
+
+def summarize_zones(status: ClusterStatus) -> list[ZoneSummary]:
+    """Return the summary of each named zone. Replicas that have already failed do not count."""
+    reachable = {each.node.id for each in status.nodes if each.reachable}
+    summaries = []
+    for zone in sorted({each.node.zone for each in status.nodes} - {""}):
+        members = [each for each in status.nodes if each.node.zone == zone]
+        nodes = [each.node.id for each in members]
+        survivors = reachable.difference(nodes)
+        groups = [each.shard.id for each in status.reply.shards if not _has_quorum(each, survivors)]
+        leaders = sum(each.leaders for each in members)
+        summaries.append(ZoneSummary(zone, nodes, leaders, groups))
+    return summaries
+
+
+def _has_quorum(group: cluster_pb2.ShardStatus, nodes: Set[int]) -> bool:
+    failed = {each.replica_id for each in group.replicas if each.state in _NOT_VOTING}
+    learner = cluster_pb2.REPLICA_ROLE_LEARNER
+    voters = [each for each in group.shard.replicas if each.role != learner]
+    live = [each for each in voters if each.node_id in nodes and each.replica_id not in failed]
+    return len(live) > len(voters) // 2
+
+
+def collect_round_trips_ms(status: ClusterStatus) -> dict[tuple[int, int], float]:
+    """Return the round-trip time of each measured pair of nodes, with the lower number first."""
+    times_ms: dict[tuple[int, int], float] = {}
+    for each in status.nodes:
+        for peer in each.round_trips:
+            pair = (min(each.node.id, peer.node_id), max(each.node.id, peer.node_id))
+            time_ms = peer.round_trip_us / 1000
+            times_ms[pair] = min(time_ms, times_ms.get(pair, time_ms))
+    return dict(sorted(times_ms.items()))
