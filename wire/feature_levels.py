@@ -100,6 +100,8 @@ EXPIRY = 5
 WEB_SESSIONS = 5
 # The weight of a node can be changed.
 NODE_WEIGHTS = 6
+# A node registers itself, and the map binds its name to its volume.
+NODE_REGISTRATION = 6
 # On a full disk, bodies have a short grace period, and expunged messages can be purged early.
 EARLY_PURGE = 6
 # The election timeout is a cluster setting, and the length of a lease follows it.
@@ -257,6 +259,9 @@ GATED: Mapping[str, int] = MappingProxyType(
         "mailraft.internal.v1.Command.record_login": SESSIONS,
         "mailraft.internal.v1.LastLoginRecord": SESSIONS,
         "mailraft.internal.v1.MetaCommand.set_node_weight": NODE_WEIGHTS,
+        "mailraft.internal.v1.MetaCommand.register_node": NODE_REGISTRATION,
+        "mailraft.internal.v1.SeedService.JoinCluster": NODE_REGISTRATION,
+        "mailraft.v1.Node.registration_id": NODE_REGISTRATION,
         "mailraft.v1.Node.witness": WITNESSES,
         "mailraft.v1.Replica.witness": WITNESSES,
         "mailraft.v1.JobSpec.promote": WITNESSES,
@@ -321,6 +326,9 @@ UNGATED: Mapping[str, str] = MappingProxyType(
     {
         "mailraft.internal.v1.Hello.feature_level": "older nodes ignore it",
         "mailraft.internal.v1.Hello.from_address": "older nodes ignore it",
+        "mailraft.internal.v1.Hello.registration_id": "older nodes ignore it",
+        "mailraft.internal.v1.SeedService.ProbeSeed": "an older node counts as a silent seed",
+        "mailraft.internal.v1.SeedService.InitCluster": "it follows a successful ProbeSeed",
         "mailraft.internal.v1.ErasureRecord": "it is local, and older nodes ignore its key",
         "mailraft.internal.v1.ArchivePositionsRecord": "older nodes ignore its local key",
         "mailraft.internal.v1.ReportRequest.verify": "older nodes report without a test",

@@ -219,6 +219,7 @@ def _adjust_clock(
 _ACTIONS: dict[str, CommandHandler] = {
     "bootstrap": _bootstrap,
     "admit_node": nodes.admit,
+    "register_node": nodes.register,
     "set_node_state": nodes.set_state,
     "set_node_weight": nodes.set_weight,
     "describe_node": nodes.describe,

@@ -1,5 +1,5 @@
-"""The meta group's commands that add a node, update its version and address, and change its
-state or weight.
+"""The meta group's commands that add or register a node, update its version and address, and
+change its state or weight.
 """
 
 from __future__ import annotations
@@ -59,7 +59,10 @@ def read(transaction: Transaction, number: int) -> cluster_pb2.Node:
 
 
 def admit(transaction: Transaction, command: meta_pb2.MetaCommand, _: int) -> meta_pb2.MetaReply:
-    request = command.admit_node.node
+    return _admit(transaction, command.admit_node.node)
+
+
+def _admit(transaction: Transaction, request: cluster_pb2.Node) -> meta_pb2.MetaReply:
     _check_form(request)
     head = edit_head(transaction)
     # An older leader proposes the field without knowing it, and older replicas ignore it.
@@ -94,10 +97,40 @@ def admit(transaction: Transaction, command: meta_pb2.MetaCommand, _: int) -> me
     return meta_pb2.MetaReply(node=admitted)
 
 
+def register(transaction: Transaction, command: meta_pb2.MetaCommand, _: int) -> meta_pb2.MetaReply:
+    """Bind a node's name to a volume. Of two volumes that compete for it, the first one wins."""
+    request = command.register_node.node
+    _check_form(request)
+    if not 1 <= len(request.registration_id) <= LABEL_MAX_CHARS:
+        raise bad_field_error(f"node.registration_id: must have 1 to {LABEL_MAX_CHARS} characters")
+    existing = read(transaction, request.id) if request.id else _admit(transaction, request).node
+    if existing.name != request.name:
+        raise bad_field_error(f"node.name: node {existing.id} has the name {existing.name}")
+    if existing.registration_id not in (command.register_node.previous_id, request.registration_id):
+        raise MailstoreError(
+            error_pb2.ERROR_REASON_NODE_EXISTS, f"another volume has registered as {existing.name}"
+        )
+    for other in _list_members(transaction):
+        if other.id != existing.id:
+            _reject_duplicate(other, "address", request.address)
+    registered = cluster_pb2.Node()
+    registered.CopyFrom(existing)
+    registered.registration_id = request.registration_id
+    registered.address = request.address
+    registered.zone = request.zone
+    registered.host = request.host
+    if registered != existing:
+        put(transaction, registered)
+        edit_head(transaction).epoch += 1
+    return meta_pb2.MetaReply(node=registered)
+
+
 def describe(transaction: Transaction, command: meta_pb2.MetaCommand, _: int) -> meta_pb2.MetaReply:
     request = command.describe_node
     existing = read(transaction, request.node_id)
     address = request.address or existing.address
+    if existing.registration_id:  # The report may be from before the node registered.
+        address = existing.address
     if (existing.version, existing.address) == (request.version, address):
         return meta_pb2.MetaReply(node=existing)
     _check_address(address)

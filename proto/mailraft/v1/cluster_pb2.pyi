@@ -456,6 +456,7 @@ class Node(_message.Message):
     WEIGHT_MILLI_FIELD_NUMBER: _builtins.int
     VERSION_FIELD_NUMBER: _builtins.int
     WITNESS_FIELD_NUMBER: _builtins.int
+    REGISTRATION_ID_FIELD_NUMBER: _builtins.int
     id: _builtins.int
     """The node's ID, which is never 0 and never reused."""
     name: _builtins.str
@@ -474,6 +475,10 @@ class Node(_message.Message):
     """The release that the node runs."""
     witness: _builtins.bool
     """True if the node's new replicas of mail shards are witnesses. Requires feature level 4."""
+    registration_id: _builtins.str
+    """Identifies the only volume that may act as this node. Empty unless a node with the setting
+    `join` has registered. Requires feature level 6.
+    """
     def __init__(
         self,
         *,
@@ -486,10 +491,11 @@ class Node(_message.Message):
         weight_milli: _builtins.int = ...,
         version: _builtins.str = ...,
         witness: _builtins.bool = ...,
+        registration_id: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "host", b"host", "id", b"id", "name", b"name", "state", b"state", "version", b"version", "weight_milli", b"weight_milli", "witness", b"witness", "zone", b"zone"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "host", b"host", "id", b"id", "name", b"name", "registration_id", b"registration_id", "state", b"state", "version", b"version", "weight_milli", b"weight_milli", "witness", b"witness", "zone", b"zone"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -77,6 +77,7 @@ class MetaCommand(_message.Message):
     RECORD_SPLIT_FIELD_NUMBER: _builtins.int
     ADJUST_CLOCK_FIELD_NUMBER: _builtins.int
     SET_NODE_WEIGHT_FIELD_NUMBER: _builtins.int
+    REGISTER_NODE_FIELD_NUMBER: _builtins.int
     time_ms: _builtins.int
     """The proposer's wall-clock time in milliseconds since the Unix epoch. The command is applied at
     the later of this time and the meta group's clock.
@@ -115,6 +116,8 @@ class MetaCommand(_message.Message):
     def adjust_clock(self) -> _clock_pb2.AdjustClock: ...
     @_builtins.property
     def set_node_weight(self) -> Global___SetNodeWeight: ...
+    @_builtins.property
+    def register_node(self) -> Global___RegisterNode: ...
     def __init__(
         self,
         *,
@@ -135,12 +138,13 @@ class MetaCommand(_message.Message):
         record_split: Global___RecordShard | None = ...,
         adjust_clock: _clock_pb2.AdjustClock | None = ...,
         set_node_weight: Global___SetNodeWeight | None = ...,
+        register_node: Global___RegisterNode | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "adjust_clock", b"adjust_clock", "admit_node", b"admit_node", "advance_job", b"advance_job", "begin_job", b"begin_job", "bootstrap", b"bootstrap", "change_settings", b"change_settings", "describe_node", b"describe_node", "enable_level", b"enable_level", "record_forced", b"record_forced", "record_shard", b"record_shard", "record_split", b"record_split", "set_node_state", b"set_node_state", "set_node_weight", b"set_node_weight"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "adjust_clock", b"adjust_clock", "admit_node", b"admit_node", "advance_job", b"advance_job", "begin_job", b"begin_job", "bootstrap", b"bootstrap", "change_settings", b"change_settings", "describe_node", b"describe_node", "enable_level", b"enable_level", "record_forced", b"record_forced", "record_shard", b"record_shard", "record_split", b"record_split", "register_node", b"register_node", "set_node_state", b"set_node_state", "set_node_weight", b"set_node_weight"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "adjust_clock", b"adjust_clock", "admit_node", b"admit_node", "advance_job", b"advance_job", "begin_job", b"begin_job", "bootstrap", b"bootstrap", "change_settings", b"change_settings", "describe_node", b"describe_node", "enable_level", b"enable_level", "fingerprint", b"fingerprint", "if_epoch", b"if_epoch", "record_forced", b"record_forced", "record_shard", b"record_shard", "record_split", b"record_split", "request_id", b"request_id", "set_node_state", b"set_node_state", "set_node_weight", b"set_node_weight", "time_ms", b"time_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "adjust_clock", b"adjust_clock", "admit_node", b"admit_node", "advance_job", b"advance_job", "begin_job", b"begin_job", "bootstrap", b"bootstrap", "change_settings", b"change_settings", "describe_node", b"describe_node", "enable_level", b"enable_level", "fingerprint", b"fingerprint", "if_epoch", b"if_epoch", "record_forced", b"record_forced", "record_shard", b"record_shard", "record_split", b"record_split", "register_node", b"register_node", "request_id", b"request_id", "set_node_state", b"set_node_state", "set_node_weight", b"set_node_weight", "time_ms", b"time_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_action: _TypeAlias = _typing.Literal["bootstrap", "admit_node", "set_node_state", "record_shard", "begin_job", "advance_job", "change_settings", "describe_node", "enable_level", "record_forced", "record_split", "adjust_clock", "set_node_weight"]  # noqa: Y015
+    _WhichOneofReturnType_action: _TypeAlias = _typing.Literal["bootstrap", "admit_node", "set_node_state", "record_shard", "begin_job", "advance_job", "change_settings", "describe_node", "enable_level", "record_forced", "record_split", "adjust_clock", "set_node_weight", "register_node"]  # noqa: Y015
     _WhichOneofArgType_action: _TypeAlias = _typing.Literal["action", b"action"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_action) -> _WhichOneofReturnType_action | None: ...
 
@@ -189,6 +193,32 @@ class AdmitNode(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___AdmitNode: _TypeAlias = AdmitNode  # noqa: Y015
+
+@_typing.final
+class RegisterNode(_message.Message):
+    """Records the registration ID, address, zone and host of a node. A node without an ID is added."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NODE_FIELD_NUMBER: _builtins.int
+    PREVIOUS_ID_FIELD_NUMBER: _builtins.int
+    previous_id: _builtins.str
+    """The command is rejected unless the node has this registration ID, or already the new one."""
+    @_builtins.property
+    def node(self) -> _cluster_pb2.Node: ...
+    def __init__(
+        self,
+        *,
+        node: _cluster_pb2.Node | None = ...,
+        previous_id: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["node", b"node"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["node", b"node", "previous_id", b"previous_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RegisterNode: _TypeAlias = RegisterNode  # noqa: Y015
 
 @_typing.final
 class SetNodeState(_message.Message):

@@ -24,15 +24,15 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1fmailraft/internal/v1/raft.proto\x12\x14mailraft.internal.v1\"R\n\rConfiguration\x12\x0e\n\x06\x66ormat\x18\x01 \x01(\r\x12\x0f\n\x07version\x18\x02 \x01(\x04\x12\x0e\n\x06voters\x18\x03 \x03(\x04\x12\x10\n\x08learners\x18\x04 \x03(\x04\"\x87\x01\n\x08LogEntry\x12\r\n\x05index\x18\x01 \x01(\x04\x12\x0c\n\x04term\x18\x02 \x01(\x04\x12-\n\x04kind\x18\x03 \x01(\x0e\x32\x1f.mailraft.internal.v1.EntryKind\x12\x0f\n\x07payload\x18\x04 \x01(\x0c\x12\x0e\n\x06\x62odies\x18\x05 \x03(\x0c\x12\x0e\n\x06\x63rc32c\x18\x06 \x01(\x07\"\x91\x02\n\x0f\x45xchangeRequest\x12*\n\x05hello\x18\x01 \x01(\x0b\x32\x1b.mailraft.internal.v1.Hello\x12\x31\n\tenvelopes\x18\x02 \x03(\x0b\x32\x1e.mailraft.internal.v1.Envelope\x12\x32\n\theartbeat\x18\x03 \x01(\x0b\x32\x1f.mailraft.internal.v1.Heartbeat\x12\x39\n\rheartbeat_ack\x18\x04 \x01(\x0b\x32\".mailraft.internal.v1.HeartbeatAck\x12\x30\n\x06traces\x18\x05 \x03(\x0b\x32 .mailraft.internal.v1.EntryTrace\"?\n\nEntryTrace\x12\r\n\x05group\x18\x01 \x01(\r\x12\r\n\x05index\x18\x02 \x01(\x04\x12\x13\n\x0btraceparent\x18\x03 \x01(\t\"\x12\n\x10\x45xchangeResponse\"}\n\x05Hello\x12\x12\n\ncluster_id\x18\x01 \x01(\t\x12\x11\n\tfrom_node\x18\x02 \x01(\r\x12\x0f\n\x07to_node\x18\x03 \x01(\r\x12\x0f\n\x07session\x18\x04 \x01(\x04\x12\x15\n\rfeature_level\x18\x05 \x01(\r\x12\x14\n\x0c\x66rom_address\x18\x06 \x01(\t\"\xb5\x06\n\x08\x45nvelope\x12\r\n\x05group\x18\x01 \x01(\r\x12\x14\n\x0c\x66rom_replica\x18\x02 \x01(\x04\x12\x12\n\nto_replica\x18\x03 \x01(\x04\x12\x0c\n\x04term\x18\x04 \x01(\x04\x12\x39\n\x0crequest_vote\x18\x05 \x01(\x0b\x32!.mailraft.internal.v1.RequestVoteH\x00\x12\x35\n\nvote_reply\x18\x06 \x01(\x0b\x32\x1f.mailraft.internal.v1.VoteReplyH\x00\x12=\n\x0e\x61ppend_entries\x18\x07 \x01(\x0b\x32#.mailraft.internal.v1.AppendEntriesH\x00\x12\x39\n\x0c\x61ppend_reply\x18\x08 \x01(\x0b\x32!.mailraft.internal.v1.AppendReplyH\x00\x12\x37\n\x0bterm_notice\x18\t \x01(\x0b\x32 .mailraft.internal.v1.TermNoticeH\x00\x12\x37\n\x0btimeout_now\x18\n \x01(\x0b\x32 .mailraft.internal.v1.TimeoutNowH\x00\x12\x44\n\x12read_index_request\x18\x0b \x01(\x0b\x32&.mailraft.internal.v1.ReadIndexRequestH\x00\x12@\n\x10read_index_reply\x18\x0c \x01(\x0b\x32$.mailraft.internal.v1.ReadIndexReplyH\x00\x12=\n\x0e\x63onfirm_leader\x18\r \x01(\x0b\x32#.mailraft.internal.v1.ConfirmLeaderH\x00\x12;\n\rconfirm_reply\x18\x0e \x01(\x0b\x32\".mailraft.internal.v1.ConfirmReplyH\x00\x12=\n\x0erecall_request\x18\x0f \x01(\x0b\x32#.mailraft.internal.v1.RecallRequestH\x00\x12\x39\n\x0crecall_reply\x18\x10 \x01(\x0b\x32!.mailraft.internal.v1.RecallReplyH\x00\x42\x06\n\x04\x62ody\"v\n\x0bRequestVote\x12\x16\n\x0elast_log_index\x18\x01 \x01(\x04\x12\x15\n\rlast_log_term\x18\x02 \x01(\x04\x12\x10\n\x08pre_vote\x18\x03 \x01(\x08\x12\x10\n\x08transfer\x18\x04 \x01(\x08\x12\x14\n\x0clease_number\x18\x05 \x01(\x04\".\n\tVoteReply\x12\x0f\n\x07granted\x18\x01 \x01(\x08\x12\x10\n\x08pre_vote\x18\x02 \x01(\x08\"\xf9\x01\n\rAppendEntries\x12\x16\n\x0eprev_log_index\x18\x01 \x01(\x04\x12\x15\n\rprev_log_term\x18\x02 \x01(\x04\x12\x14\n\x0c\x63ommit_index\x18\x03 \x01(\x04\x12/\n\x07\x65ntries\x18\x04 \x03(\x0b\x32\x1e.mailraft.internal.v1.LogEntry\x12\x18\n\x10replicated_index\x18\x05 \x01(\x04\x12?\n\x12\x62\x61se_configuration\x18\x06 \x01(\x0b\x32#.mailraft.internal.v1.Configuration\x12\x17\n\x0fstream_position\x18\x07 \x01(\x04\"\xcb\x01\n\x0b\x41ppendReply\x12\x0f\n\x07success\x18\x01 \x01(\x08\x12\x13\n\x0bmatch_index\x18\x02 \x01(\x04\x12\x13\n\x0bretry_index\x18\x03 \x01(\x04\x12\x14\n\x0c\x63ommit_index\x18\x04 \x01(\x04\x12\x0f\n\x07\x61mnesic\x18\x05 \x01(\x08\x12\x18\n\x10replicated_index\x18\x06 \x01(\x04\x12\x15\n\rapply_backlog\x18\x07 \x01(\x08\x12\x17\n\x0fstream_position\x18\x08 \x01(\x04\x12\x10\n\x08\x62\x61tching\x18\x0f \x01(\x08\" \n\rRecallRequest\x12\x0f\n\x07request\x18\x01 \x01(\x04\"\x82\x01\n\x0bRecallReply\x12\x0f\n\x07request\x18\x01 \x01(\x04\x12\x0f\n\x07leading\x18\x02 \x01(\x08\x12\x12\n\nlast_index\x18\x03 \x01(\x04\x12\r\n\x05\x65mpty\x18\x04 \x01(\x08\x12\x0f\n\x07\x61mnesic\x18\x05 \x01(\x08\x12\x1d\n\x15\x63onfiguration_version\x18\x06 \x01(\x04\"\x0c\n\nTermNotice\"\"\n\nTimeoutNow\x12\x14\n\x0clease_number\x18\x01 \x01(\x04\"#\n\x10ReadIndexRequest\x12\x0f\n\x07request\x18\x01 \x01(\x04\"0\n\x0eReadIndexReply\x12\x0f\n\x07request\x18\x01 \x01(\x04\x12\r\n\x05index\x18\x02 \x01(\x04\"\x1e\n\rConfirmLeader\x12\r\n\x05round\x18\x01 \x01(\x04\"\x1d\n\x0c\x43onfirmReply\x12\r\n\x05round\x18\x01 \x01(\x04\"\xa8\x01\n\tHeartbeat\x12\x13\n\x0bled_version\x18\x01 \x01(\x04\x12+\n\x03led\x18\x02 \x03(\x0b\x32\x1e.mailraft.internal.v1.LedGroup\x12\x10\n\x08sequence\x18\x03 \x01(\x04\x12\x10\n\x08\x63omplete\x18\x04 \x01(\x08\x12\x0f\n\x07wall_ms\x18\x05 \x01(\x03\x12\x11\n\tdisk_full\x18\x06 \x01(\x08\x12\x11\n\tagreed_ms\x18\x07 \x01(\x03\"`\n\x08LedGroup\x12\r\n\x05group\x18\x01 \x01(\r\x12\x0c\n\x04term\x18\x02 \x01(\x04\x12\x0f\n\x07replica\x18\x03 \x01(\x04\x12\x10\n\x08\x66ollower\x18\x04 \x01(\x04\x12\x14\n\x0clease_number\x18\x05 \x01(\x04\"d\n\x0cHeartbeatAck\x12\x13\n\x0bled_version\x18\x01 \x01(\x04\x12\x10\n\x08sequence\x18\x02 \x01(\x04\x12\x12\n\npromise_ms\x18\x03 \x01(\r\x12\x19\n\x11unpromised_groups\x18\x04 \x03(\r*r\n\tEntryKind\x12\x1a\n\x16\x45NTRY_KIND_UNSPECIFIED\x10\x00\x12\x13\n\x0f\x45NTRY_KIND_NOOP\x10\x01\x12\x16\n\x12\x45NTRY_KIND_COMMAND\x10\x02\x12\x1c\n\x18\x45NTRY_KIND_CONFIGURATION\x10\x03\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1fmailraft/internal/v1/raft.proto\x12\x14mailraft.internal.v1\"R\n\rConfiguration\x12\x0e\n\x06\x66ormat\x18\x01 \x01(\r\x12\x0f\n\x07version\x18\x02 \x01(\x04\x12\x0e\n\x06voters\x18\x03 \x03(\x04\x12\x10\n\x08learners\x18\x04 \x03(\x04\"\x87\x01\n\x08LogEntry\x12\r\n\x05index\x18\x01 \x01(\x04\x12\x0c\n\x04term\x18\x02 \x01(\x04\x12-\n\x04kind\x18\x03 \x01(\x0e\x32\x1f.mailraft.internal.v1.EntryKind\x12\x0f\n\x07payload\x18\x04 \x01(\x0c\x12\x0e\n\x06\x62odies\x18\x05 \x03(\x0c\x12\x0e\n\x06\x63rc32c\x18\x06 \x01(\x07\"\x91\x02\n\x0f\x45xchangeRequest\x12*\n\x05hello\x18\x01 \x01(\x0b\x32\x1b.mailraft.internal.v1.Hello\x12\x31\n\tenvelopes\x18\x02 \x03(\x0b\x32\x1e.mailraft.internal.v1.Envelope\x12\x32\n\theartbeat\x18\x03 \x01(\x0b\x32\x1f.mailraft.internal.v1.Heartbeat\x12\x39\n\rheartbeat_ack\x18\x04 \x01(\x0b\x32\".mailraft.internal.v1.HeartbeatAck\x12\x30\n\x06traces\x18\x05 \x03(\x0b\x32 .mailraft.internal.v1.EntryTrace\"?\n\nEntryTrace\x12\r\n\x05group\x18\x01 \x01(\r\x12\r\n\x05index\x18\x02 \x01(\x04\x12\x13\n\x0btraceparent\x18\x03 \x01(\t\"\x12\n\x10\x45xchangeResponse\"\x96\x01\n\x05Hello\x12\x12\n\ncluster_id\x18\x01 \x01(\t\x12\x11\n\tfrom_node\x18\x02 \x01(\r\x12\x0f\n\x07to_node\x18\x03 \x01(\r\x12\x0f\n\x07session\x18\x04 \x01(\x04\x12\x15\n\rfeature_level\x18\x05 \x01(\r\x12\x14\n\x0c\x66rom_address\x18\x06 \x01(\t\x12\x17\n\x0fregistration_id\x18\n \x01(\t\"\xb5\x06\n\x08\x45nvelope\x12\r\n\x05group\x18\x01 \x01(\r\x12\x14\n\x0c\x66rom_replica\x18\x02 \x01(\x04\x12\x12\n\nto_replica\x18\x03 \x01(\x04\x12\x0c\n\x04term\x18\x04 \x01(\x04\x12\x39\n\x0crequest_vote\x18\x05 \x01(\x0b\x32!.mailraft.internal.v1.RequestVoteH\x00\x12\x35\n\nvote_reply\x18\x06 \x01(\x0b\x32\x1f.mailraft.internal.v1.VoteReplyH\x00\x12=\n\x0e\x61ppend_entries\x18\x07 \x01(\x0b\x32#.mailraft.internal.v1.AppendEntriesH\x00\x12\x39\n\x0c\x61ppend_reply\x18\x08 \x01(\x0b\x32!.mailraft.internal.v1.AppendReplyH\x00\x12\x37\n\x0bterm_notice\x18\t \x01(\x0b\x32 .mailraft.internal.v1.TermNoticeH\x00\x12\x37\n\x0btimeout_now\x18\n \x01(\x0b\x32 .mailraft.internal.v1.TimeoutNowH\x00\x12\x44\n\x12read_index_request\x18\x0b \x01(\x0b\x32&.mailraft.internal.v1.ReadIndexRequestH\x00\x12@\n\x10read_index_reply\x18\x0c \x01(\x0b\x32$.mailraft.internal.v1.ReadIndexReplyH\x00\x12=\n\x0e\x63onfirm_leader\x18\r \x01(\x0b\x32#.mailraft.internal.v1.ConfirmLeaderH\x00\x12;\n\rconfirm_reply\x18\x0e \x01(\x0b\x32\".mailraft.internal.v1.ConfirmReplyH\x00\x12=\n\x0erecall_request\x18\x0f \x01(\x0b\x32#.mailraft.internal.v1.RecallRequestH\x00\x12\x39\n\x0crecall_reply\x18\x10 \x01(\x0b\x32!.mailraft.internal.v1.RecallReplyH\x00\x42\x06\n\x04\x62ody\"v\n\x0bRequestVote\x12\x16\n\x0elast_log_index\x18\x01 \x01(\x04\x12\x15\n\rlast_log_term\x18\x02 \x01(\x04\x12\x10\n\x08pre_vote\x18\x03 \x01(\x08\x12\x10\n\x08transfer\x18\x04 \x01(\x08\x12\x14\n\x0clease_number\x18\x05 \x01(\x04\".\n\tVoteReply\x12\x0f\n\x07granted\x18\x01 \x01(\x08\x12\x10\n\x08pre_vote\x18\x02 \x01(\x08\"\xf9\x01\n\rAppendEntries\x12\x16\n\x0eprev_log_index\x18\x01 \x01(\x04\x12\x15\n\rprev_log_term\x18\x02 \x01(\x04\x12\x14\n\x0c\x63ommit_index\x18\x03 \x01(\x04\x12/\n\x07\x65ntries\x18\x04 \x03(\x0b\x32\x1e.mailraft.internal.v1.LogEntry\x12\x18\n\x10replicated_index\x18\x05 \x01(\x04\x12?\n\x12\x62\x61se_configuration\x18\x06 \x01(\x0b\x32#.mailraft.internal.v1.Configuration\x12\x17\n\x0fstream_position\x18\x07 \x01(\x04\"\xcb\x01\n\x0b\x41ppendReply\x12\x0f\n\x07success\x18\x01 \x01(\x08\x12\x13\n\x0bmatch_index\x18\x02 \x01(\x04\x12\x13\n\x0bretry_index\x18\x03 \x01(\x04\x12\x14\n\x0c\x63ommit_index\x18\x04 \x01(\x04\x12\x0f\n\x07\x61mnesic\x18\x05 \x01(\x08\x12\x18\n\x10replicated_index\x18\x06 \x01(\x04\x12\x15\n\rapply_backlog\x18\x07 \x01(\x08\x12\x17\n\x0fstream_position\x18\x08 \x01(\x04\x12\x10\n\x08\x62\x61tching\x18\x0f \x01(\x08\" \n\rRecallRequest\x12\x0f\n\x07request\x18\x01 \x01(\x04\"\x82\x01\n\x0bRecallReply\x12\x0f\n\x07request\x18\x01 \x01(\x04\x12\x0f\n\x07leading\x18\x02 \x01(\x08\x12\x12\n\nlast_index\x18\x03 \x01(\x04\x12\r\n\x05\x65mpty\x18\x04 \x01(\x08\x12\x0f\n\x07\x61mnesic\x18\x05 \x01(\x08\x12\x1d\n\x15\x63onfiguration_version\x18\x06 \x01(\x04\"\x0c\n\nTermNotice\"\"\n\nTimeoutNow\x12\x14\n\x0clease_number\x18\x01 \x01(\x04\"#\n\x10ReadIndexRequest\x12\x0f\n\x07request\x18\x01 \x01(\x04\"0\n\x0eReadIndexReply\x12\x0f\n\x07request\x18\x01 \x01(\x04\x12\r\n\x05index\x18\x02 \x01(\x04\"\x1e\n\rConfirmLeader\x12\r\n\x05round\x18\x01 \x01(\x04\"\x1d\n\x0c\x43onfirmReply\x12\r\n\x05round\x18\x01 \x01(\x04\"\xa8\x01\n\tHeartbeat\x12\x13\n\x0bled_version\x18\x01 \x01(\x04\x12+\n\x03led\x18\x02 \x03(\x0b\x32\x1e.mailraft.internal.v1.LedGroup\x12\x10\n\x08sequence\x18\x03 \x01(\x04\x12\x10\n\x08\x63omplete\x18\x04 \x01(\x08\x12\x0f\n\x07wall_ms\x18\x05 \x01(\x03\x12\x11\n\tdisk_full\x18\x06 \x01(\x08\x12\x11\n\tagreed_ms\x18\x07 \x01(\x03\"`\n\x08LedGroup\x12\r\n\x05group\x18\x01 \x01(\r\x12\x0c\n\x04term\x18\x02 \x01(\x04\x12\x0f\n\x07replica\x18\x03 \x01(\x04\x12\x10\n\x08\x66ollower\x18\x04 \x01(\x04\x12\x14\n\x0clease_number\x18\x05 \x01(\x04\"d\n\x0cHeartbeatAck\x12\x13\n\x0bled_version\x18\x01 \x01(\x04\x12\x10\n\x08sequence\x18\x02 \x01(\x04\x12\x12\n\npromise_ms\x18\x03 \x01(\r\x12\x19\n\x11unpromised_groups\x18\x04 \x03(\r*r\n\tEntryKind\x12\x1a\n\x16\x45NTRY_KIND_UNSPECIFIED\x10\x00\x12\x13\n\x0f\x45NTRY_KIND_NOOP\x10\x01\x12\x16\n\x12\x45NTRY_KIND_COMMAND\x10\x02\x12\x1c\n\x18\x45NTRY_KIND_CONFIGURATION\x10\x03\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'mailraft.internal.v1.raft_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
-  _globals['_ENTRYKIND']._serialized_start=2955
-  _globals['_ENTRYKIND']._serialized_end=3069
+  _globals['_ENTRYKIND']._serialized_start=2981
+  _globals['_ENTRYKIND']._serialized_end=3095
   _globals['_CONFIGURATION']._serialized_start=57
   _globals['_CONFIGURATION']._serialized_end=139
   _globals['_LOGENTRY']._serialized_start=142
@@ -43,38 +43,38 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_ENTRYTRACE']._serialized_end=618
   _globals['_EXCHANGERESPONSE']._serialized_start=620
   _globals['_EXCHANGERESPONSE']._serialized_end=638
-  _globals['_HELLO']._serialized_start=640
-  _globals['_HELLO']._serialized_end=765
-  _globals['_ENVELOPE']._serialized_start=768
-  _globals['_ENVELOPE']._serialized_end=1589
-  _globals['_REQUESTVOTE']._serialized_start=1591
-  _globals['_REQUESTVOTE']._serialized_end=1709
-  _globals['_VOTEREPLY']._serialized_start=1711
-  _globals['_VOTEREPLY']._serialized_end=1757
-  _globals['_APPENDENTRIES']._serialized_start=1760
-  _globals['_APPENDENTRIES']._serialized_end=2009
-  _globals['_APPENDREPLY']._serialized_start=2012
-  _globals['_APPENDREPLY']._serialized_end=2215
-  _globals['_RECALLREQUEST']._serialized_start=2217
-  _globals['_RECALLREQUEST']._serialized_end=2249
-  _globals['_RECALLREPLY']._serialized_start=2252
-  _globals['_RECALLREPLY']._serialized_end=2382
-  _globals['_TERMNOTICE']._serialized_start=2384
-  _globals['_TERMNOTICE']._serialized_end=2396
-  _globals['_TIMEOUTNOW']._serialized_start=2398
-  _globals['_TIMEOUTNOW']._serialized_end=2432
-  _globals['_READINDEXREQUEST']._serialized_start=2434
-  _globals['_READINDEXREQUEST']._serialized_end=2469
-  _globals['_READINDEXREPLY']._serialized_start=2471
-  _globals['_READINDEXREPLY']._serialized_end=2519
-  _globals['_CONFIRMLEADER']._serialized_start=2521
-  _globals['_CONFIRMLEADER']._serialized_end=2551
-  _globals['_CONFIRMREPLY']._serialized_start=2553
-  _globals['_CONFIRMREPLY']._serialized_end=2582
-  _globals['_HEARTBEAT']._serialized_start=2585
-  _globals['_HEARTBEAT']._serialized_end=2753
-  _globals['_LEDGROUP']._serialized_start=2755
-  _globals['_LEDGROUP']._serialized_end=2851
-  _globals['_HEARTBEATACK']._serialized_start=2853
-  _globals['_HEARTBEATACK']._serialized_end=2953
+  _globals['_HELLO']._serialized_start=641
+  _globals['_HELLO']._serialized_end=791
+  _globals['_ENVELOPE']._serialized_start=794
+  _globals['_ENVELOPE']._serialized_end=1615
+  _globals['_REQUESTVOTE']._serialized_start=1617
+  _globals['_REQUESTVOTE']._serialized_end=1735
+  _globals['_VOTEREPLY']._serialized_start=1737
+  _globals['_VOTEREPLY']._serialized_end=1783
+  _globals['_APPENDENTRIES']._serialized_start=1786
+  _globals['_APPENDENTRIES']._serialized_end=2035
+  _globals['_APPENDREPLY']._serialized_start=2038
+  _globals['_APPENDREPLY']._serialized_end=2241
+  _globals['_RECALLREQUEST']._serialized_start=2243
+  _globals['_RECALLREQUEST']._serialized_end=2275
+  _globals['_RECALLREPLY']._serialized_start=2278
+  _globals['_RECALLREPLY']._serialized_end=2408
+  _globals['_TERMNOTICE']._serialized_start=2410
+  _globals['_TERMNOTICE']._serialized_end=2422
+  _globals['_TIMEOUTNOW']._serialized_start=2424
+  _globals['_TIMEOUTNOW']._serialized_end=2458
+  _globals['_READINDEXREQUEST']._serialized_start=2460
+  _globals['_READINDEXREQUEST']._serialized_end=2495
+  _globals['_READINDEXREPLY']._serialized_start=2497
+  _globals['_READINDEXREPLY']._serialized_end=2545
+  _globals['_CONFIRMLEADER']._serialized_start=2547
+  _globals['_CONFIRMLEADER']._serialized_end=2577
+  _globals['_CONFIRMREPLY']._serialized_start=2579
+  _globals['_CONFIRMREPLY']._serialized_end=2608
+  _globals['_HEARTBEAT']._serialized_start=2611
+  _globals['_HEARTBEAT']._serialized_end=2779
+  _globals['_LEDGROUP']._serialized_start=2781
+  _globals['_LEDGROUP']._serialized_end=2877
+  _globals['_HEARTBEATACK']._serialized_start=2879
+  _globals['_HEARTBEATACK']._serialized_end=2979
 # @@protoc_insertion_point(module_scope)

@@ -233,6 +233,7 @@ class Hello(_message.Message):
     SESSION_FIELD_NUMBER: _builtins.int
     FEATURE_LEVEL_FIELD_NUMBER: _builtins.int
     FROM_ADDRESS_FIELD_NUMBER: _builtins.int
+    REGISTRATION_ID_FIELD_NUMBER: _builtins.int
     cluster_id: _builtins.str
     from_node: _builtins.int
     to_node: _builtins.int
@@ -251,6 +252,8 @@ class Hello(_message.Message):
     """The sender's address in its cluster map. A receiver that does not know the sender fetches the
     map from there. Empty before release 0.7.0.
     """
+    registration_id: _builtins.str
+    """The receiver rejects the stream if its map has another Node.registration_id for the sender."""
     def __init__(
         self,
         *,
@@ -260,10 +263,11 @@ class Hello(_message.Message):
         session: _builtins.int = ...,
         feature_level: _builtins.int = ...,
         from_address: _builtins.str = ...,
+        registration_id: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "feature_level", b"feature_level", "from_address", b"from_address", "from_node", b"from_node", "session", b"session", "to_node", b"to_node"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "feature_level", b"feature_level", "from_address", b"from_address", "from_node", b"from_node", "registration_id", b"registration_id", "session", b"session", "to_node", b"to_node"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
