@@ -111,7 +111,7 @@ figures: $(VENV) ## measure and write all published figures, resumably (140 minu
 BENCHMARKS := bulk cold compare domains failover growth imap imap-first-syncs imap-growth imap-idle \
 	imap-large-messages imap-million imap-shared-lists import large large-shard load mailbox-size \
 	many-accounts many-shards micro placement pop3 profile query rehearse scale search sieve \
-	slow-disk steady-load sustained tradeoffs web-accounts witness written
+	sites slow-disk steady-load sustained tradeoffs web-accounts witness written
 .PHONY: $(BENCHMARKS)
 $(BENCHMARKS):
 	@$(MAKE) bench NAME=$@

@@ -39,13 +39,14 @@ BENCHES = {
     "scale": ("scale", "vary the node count, shard count, message size and concurrency"),
     "search": ("search.run", "the search index: a search in a million messages, and its size"),
     "sieve": ("sieve", "deliveries through a Sieve script, compared with Dovecot"),
+    "sites": ("sites", "two near nodes and a distant one, on emulated links (needs root)"),
     "slow-disk": ("slow_disk.run", "deliveries during background work on a slow disk (needs cc)"),
     "sustained": ("compare.sustained", "a minute of deliveries to 1,500 accounts, on each system"),
     "steady-load": ("search.steady_load", "CPU time of the search index with many accounts"),
     "web-accounts": ("growth.web_accounts", "the account list with 1,000 and 100,000 accounts"),
     "witness": ("witness", "disk, memory and CPU time of a witness, with 5 GB of mail"),
     "written": ("written", "write amplification of the storage engine (no cluster)"),
-    "tradeoffs": ("tradeoffs", "cost and availability of each consistency level"),
+    "tradeoffs": ("tradeoffs.run", "latency, staleness, availability and loss at each level"),
 }
 
 

@@ -255,6 +255,11 @@ read-your-writes: $(VENV) ## write and read with plain stubs over two routers wh
 	@PYTHONPATH=tests/support $(BIN)/python -m tests.system.read_your_writes.run --pairs $(PAIRS) \
 		$(if $(SEED),--seed $(SEED))
 
+.PHONY: long-links
+long-links: $(VENV) ## check terms, LEASE reads and mail across three regions with packet loss (root; MINUTES)
+	@$(PYTEST) --quiet tests/system/long_links
+	@$(BIN)/python -m tests.system.long_links.run --minutes $(MINUTES)
+
 .PHONY: grpc-soak
 grpc-soak: $(VENV) ## check the servers' memory and open files under cancelled and broken calls (MINUTES)
 	@PYTHONPATH=tests/support $(BIN)/python -m tests.system.grpc_soak.run --minutes $(MINUTES)

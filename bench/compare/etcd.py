@@ -62,6 +62,9 @@ class MemberStub:
         self.range = self._call("KV/Range", pb.RangeRequest, pb.RangeResponse)
         self.txn = self._call("KV/Txn", pb.TxnRequest, pb.TxnResponse)
         self.status = self._call("Maintenance/Status", pb.StatusRequest, pb.StatusResponse)
+        self.move_leader = self._call(
+            "Maintenance/MoveLeader", pb.MoveLeaderRequest, pb.MoveLeaderResponse
+        )
 
     def _call(self, name: str, request: Any, response: Any) -> Any:
         return self.channel.unary_unary(

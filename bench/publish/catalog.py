@@ -20,7 +20,8 @@ _STORES = ("etcd", "postgres", "nats", "dovecot", "corpus")
 # Each key names a file in bench/results. Short benchmarks come first, so that faults show early.
 PUBLISHED = {
     "sieve": PublishedBenchmark("sieve --rounds 4", 2, ("dovecot", "pigeonhole", "corpus")),
-    "tradeoffs": PublishedBenchmark("tradeoffs", 5),
+    "sites": PublishedBenchmark("sites", 3, ("links",)),
+    "tradeoffs": PublishedBenchmark("tradeoffs", 7, ("etcd", "links")),
     "imap": PublishedBenchmark("imap --rounds 4", 5, ("dovecot", "pop3", "mbsync", "corpus")),
     "cold": PublishedBenchmark("cold --megabytes 1000", 6, ("seaweedfs", "corpus"), disk_gib=10),
     "compare-standalone": PublishedBenchmark(

@@ -50,6 +50,7 @@ def list_missing(benchmarks: Collection[PublishedBenchmark]) -> list[str]:
         nats_jetstream,
         postgres,
     )
+    from bench.links import network
     from bench.sieve import PIGEONHOLE
 
     has_corpus = message_source.SHARED_CORPUS.exists()
@@ -59,6 +60,7 @@ def list_missing(benchmarks: Collection[PublishedBenchmark]) -> list[str]:
         "nats": nats_jetstream.NatsServer().missing(),
         "dovecot": dovecot.DovecotServer().missing(),
         "xapian": dovecot_plugins.IndexedDovecot().missing(),
+        "links": network.find_missing(),
         "pop3": "" if Path("/usr/lib/dovecot/pop3").exists() else "dovecot-pop3d",
         "pigeonhole": "" if PIGEONHOLE.exists() else "dovecot-sieve",
         "mbsync": "" if shutil.which("mbsync") else "isync",

@@ -13,12 +13,13 @@ from itertools import pairwise
 
 import pytest
 from bench import __main__ as runner
-from bench import figures, harness, load, placement, scale, tradeoffs
+from bench import figures, harness, levels, load, placement, scale
 from bench.harness import Workload, WorkloadResult, percentile, run, run_units
 from bench.load import LoadResult, RequestStats, read_requests
 from bench.micro.observability import MetricsLayer
 from bench.micro.run import REGRESSION_FACTOR, measure, regressions
-from bench.tradeoffs import Availability, LevelResult
+from bench.tradeoffs import loopback
+from bench.tradeoffs.loopback import Availability, LevelResult
 
 ROOT = figures.ROOT
 
@@ -223,7 +224,7 @@ def test_tradeoffs_reports_each_level() -> None:
     """
     down = {"leader killed": Availability(attempted=200, succeeded=150, outage_s=1.25)}
     result = LevelResult([0.001] * 99 + [0.1], [100.0, 400.0, 300.0], down)
-    lines = list(tradeoffs.report(dict.fromkeys((*tradeoffs.WRITES, *tradeoffs.READS), result)))
+    lines = list(loopback.report(dict.fromkeys((*levels.WRITES, *levels.READS), result)))
     assert lines[0] == "| level | p50 ms | p99 ms | calls/s | leader killed |"
     assert lines[2] == "| ACCEPTED | 1.0 | 1.0 | 300 | 75%, 1.2 s |"
     assert len(lines) == 13

@@ -1,4 +1,4 @@
-"""Measure the cost and the availability under faults of each consistency level.
+"""Measures the cost of each level and its availability when a node fails, without network latency.
 
 Three nodes in separate zones, a router and the clients share this machine. Clients connect directly
 to the nodes. The levels are interleaved, so that background load affects all alike.
@@ -6,24 +6,22 @@ to the nodes. The levels are interleaved, so that background load affects all al
 
 from __future__ import annotations
 
-import argparse
 import asyncio
-import tempfile
 import time
-from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Iterator, Mapping
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass, field
 from itertools import pairwise
 from pathlib import Path
 from random import Random
 from statistics import median
-from typing import Any
 
 from tests.system.faults.network import ProxiedCluster, both_ways
 
 from bench import figures
 from bench.harness import Workload, percentile, run
-from mailraft.client import Ack, AsyncClient, Consistency, MailraftError
+from bench.levels import MAIL, PAGE, READS, WRITES, ConsistencyChoice
+from mailraft.client import AsyncClient, MailraftError
 from mailraft.cluster.local.cluster import LocalCluster, LocalOptions
 from mailraft.cluster.ops.operator import AdminClient
 from mailraft.v1 import admin_pb2
@@ -31,8 +29,6 @@ from mailraft.v1 import admin_pb2
 OPTIONS = LocalOptions(shards=1)
 SHARD = 1
 ACCOUNTS = tuple(f"account-{number}" for number in range(8))
-MAIL = b"Subject: hello\r\n\r\n" + b"Hello world.\r\n" * 70  # 1 KB
-PAGE = 10
 DEADLINE_S = 5.0
 CALLERS = 16
 WRITES_PER_S = 20  # Writes run during the reads, so that the data changes.
@@ -48,46 +44,21 @@ class TradeoffScale:
 
     rounds: int = 300
     slices: int = 15  # With few slices, compaction and indexing decide the order of the levels.
-    slice_s: float = 1.0
+    slice_s: float = 0.5
     times: int = 3
 
 
-QUICK = TradeoffScale(rounds=10, slices=1, slice_s=0.5, times=1)
+QUICK = TradeoffScale(rounds=10, slices=1, times=1)
 
 
-@dataclass(frozen=True, slots=True, eq=False)
-class ConsistencyChoice:
-    """A write acknowledgement level or read consistency level, with its call arguments."""
-
-    name: str
-    args: Mapping[str, Any]
-
-    async def call(self, mail: AsyncClient, account: str, deadline_s: float = DEADLINE_S) -> None:
-        """Deliver a message for a write level, or list a page for a read level."""
-        args: Any = {**self.args, "deadline_s": deadline_s}
-        if "ack" in self.args:
-            await mail.deliver(MAIL, to=[account], **args)
-        else:
-            await mail.list_messages(account, page_size=PAGE, **args)
-
-
-WRITES = (
-    ConsistencyChoice("ACCEPTED", {"ack": Ack.ACCEPTED}),
-    ConsistencyChoice("QUORUM", {"ack": Ack.QUORUM}),
-    ConsistencyChoice("REPLICAS(3)", {"ack": Ack.REPLICAS, "replicas": 3}),
-    ConsistencyChoice("EACH_ZONE", {"ack": Ack.EACH_ZONE}),
-    ConsistencyChoice("ALL", {"ack": Ack.ALL}),
-)
-READS = (
-    ConsistencyChoice("LINEARIZABLE", {"consistency": Consistency.LINEARIZABLE}),
-    ConsistencyChoice("LEASE", {"consistency": Consistency.LEASE}),
-    ConsistencyChoice("QUORUM(2)", {"consistency": Consistency.QUORUM, "replicas": 2}),
-    ConsistencyChoice("SESSION", {"consistency": Consistency.SESSION}),
-    ConsistencyChoice(
-        "BOUNDED(500 ms)", {"consistency": Consistency.BOUNDED, "max_staleness_ms": 500}
-    ),
-    ConsistencyChoice("LOCAL", {"consistency": Consistency.LOCAL}),
-)
+async def _call(
+    level: ConsistencyChoice, mail: AsyncClient, account: str, deadline_s: float = DEADLINE_S
+) -> None:
+    """Deliver a message for a write level, or list a page for a read level."""
+    if level.is_write:
+        await mail.deliver(MAIL, to=[account], deadline_s=deadline_s, **level.args)
+    else:
+        await mail.list_messages(account, page_size=PAGE, deadline_s=deadline_s, **level.args)
 
 
 @dataclass(slots=True)
@@ -152,7 +123,7 @@ async def costs(mail: AsyncClient, results: ResultsByLevel, scale: TradeoffScale
         for _ in range(scale.rounds):
             for level in rng.sample(levels, len(levels)):
                 start_s = time.perf_counter()
-                await level.call(mail, rng.choice(ACCOUNTS))
+                await _call(level, mail, rng.choice(ACCOUNTS))
                 results[level].took_s.append(time.perf_counter() - start_s)
         for _ in range(scale.slices):
             for level in rng.sample(levels, len(levels)):
@@ -172,7 +143,7 @@ async def _rate(mail: AsyncClient, level: ConsistencyChoice, seconds: float) -> 
     """Return the calls per second that concurrent callers achieve at a level."""
 
     async def call(caller: int) -> int:
-        await level.call(mail, ACCOUNTS[caller % len(ACCOUNTS)])
+        await _call(level, mail, ACCOUNTS[caller % len(ACCOUNTS)])
         return 1
 
     return (await run(Workload(CALLERS, call), seconds)).per_s
@@ -224,7 +195,7 @@ async def availability(
         for level, result in results.items():
             client = cluster.client(deadline_s=PROBE_DEADLINE_S)
             clients[level] = await stack.enter_async_context(client)
-            await level.call(client, ACCOUNTS[0])
+            await _call(level, client, ACCOUNTS[0])
             result.under[name] = Availability()
         for _ in range(times):
             probers = {level: _Prober(level, client) for level, client in clients.items()}
@@ -262,7 +233,7 @@ class _Prober:
     async def _probe(self) -> None:
         start_s, answered_s = time.perf_counter(), None
         try:
-            await self._level.call(self._mail, ACCOUNTS[0], PROBE_DEADLINE_S)
+            await _call(self._level, self._mail, ACCOUNTS[0], PROBE_DEADLINE_S)
             answered_s = time.perf_counter()
         except MailraftError:
             pass  # The call was rejected, timed out or missed its level.
@@ -292,21 +263,3 @@ async def measure(directory: Path, scale: TradeoffScale) -> ResultsByLevel:
     async with ProxiedCluster(directory / "proxied", OPTIONS) as proxied, open_client(proxied):
         await availability(proxied, "leader partitioned", leader_cut_off, results, scale.times)
     return results
-
-
-def main(arguments: Sequence[str]) -> int:
-    parser = argparse.ArgumentParser(prog="bench tradeoffs", description=__doc__)
-    parser.add_argument(
-        "--quick", action="store_true", help="run for about a minute; record nothing"
-    )
-    quick = parser.parse_args(arguments).quick
-    with tempfile.TemporaryDirectory(prefix="mailraft-tradeoffs-") as directory:
-        lines = list(
-            report(asyncio.run(measure(Path(directory), QUICK if quick else TradeoffScale())))
-        )
-    print("\n".join(lines))
-    if not quick:
-        figures.write(
-            "tradeoffs", [figures.format_provenance("make bench NAME=tradeoffs"), "", *lines]
-        )
-    return 0

@@ -1,0 +1,1 @@
+"""Clusters and callers at several sites, which emulated links connect."""
