@@ -50,6 +50,14 @@ def matches(stored: str, password: str) -> bool:
     return _parse(stored).verify(_encode(password))
 
 
+def estimate_memory_bytes(stored: str) -> int:
+    """Return the memory that verifying a hash needs, which is 0 for an invalid hash."""
+    try:
+        return _parse(stored).memory_kib * 1024
+    except ValueError:
+        return 0
+
+
 def create_checker(stored: str) -> PasswordChecker:
     """Return a function that verifies passwords against a hash.
 

@@ -40,7 +40,7 @@ _Owner = TypeVar("_Owner")
 
 
 class _Consumer(NamedTuple):
-    measure: Callable[[Any], int]
+    measure: Callable[[Any], float]
     capacity_bytes: int | None
 
 
@@ -57,19 +57,19 @@ class MemoryBudget:
             WeakKeyDictionary
         )
 
-    def scale(self, default_bytes: int, minimum_bytes: int = 0) -> int:
-        """Return the size that a cache has within this budget, which is at most its default."""
+    def scale(self, default: int, minimum: int = 0) -> int:
+        """Return the bytes or the entries of a cache within this budget, at most its default."""
         if self.limit_bytes is None:
-            return default_bytes
+            return default
         ratio = (self.limit_bytes - BASE_BYTES) / (FULL_SIZE_BYTES - BASE_BYTES)
-        scaled_bytes = int(default_bytes * max(ratio, SCALE_MIN))
-        return min(default_bytes, max(scaled_bytes, minimum_bytes))
+        scaled = int(default * max(ratio, SCALE_MIN))
+        return min(default, max(scaled, minimum))
 
     def register(
         self,
         name: str,
         owner: _Owner,
-        measure: Callable[[_Owner], int],
+        measure: Callable[[_Owner], float],
         capacity_bytes: int | None = None,
     ) -> None:
         """Report the size of a cache or a buffer for as long as its owner exists.
@@ -96,7 +96,7 @@ class MemoryBudget:
         usage = Counter({name: pool.used_bytes for name, pool in self.pools.items()})
         for name, consumers in list(self._consumers.items()):
             for owner, consumer in list(consumers.items()):
-                usage[name] += consumer.measure(owner)
+                usage[name] += int(consumer.measure(owner))
         return usage
 
     def sum_capacities(self) -> Counter[str]:

@@ -1,4 +1,4 @@
-"""The metrics about the readiness of a process and the expiry of its certificates."""
+"""The metrics about the readiness, the memory and the certificates of a process."""
 
 from __future__ import annotations
 
@@ -6,18 +6,19 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING
 
 from cryptography import x509
-from prometheus_client.core import GaugeMetricFamily
+from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 from prometheus_client.registry import Collector
 
 from mailraft.cluster.ops.certs.signatures import find_issuer
 from mailraft.wire.credentials import AnyCredentials, Credentials
+from mailraft.wire.memory import MemoryBudget, process_budget
 
 if TYPE_CHECKING:
     from mailraft.gateway.common.tls import ServerCertificate
 
 
 class ProcessCollector(Collector):
-    """Reports the readiness checks and the cluster certificates of this process at each scrape.
+    """Reports the readiness checks, the memory and the cluster certificates of this process.
 
     Of several certificates, it reports the one that expires first.
     """
@@ -35,7 +36,8 @@ class ProcessCollector(Collector):
         self._file_version: object = ()
         self._expiry_times_s: dict[str, float] = {}
 
-    def collect(self) -> Iterator[GaugeMetricFamily]:
+    def collect(self) -> Iterator[Metric]:
+        yield from collect_memory(process_budget)
         yield GaugeMetricFamily(
             "mailraft_ready",
             "1 while the process passes all checks of /readyz.",
@@ -85,6 +87,37 @@ class MailCertificateCollector(Collector):
         for file, time_s in times_s.items():
             expiry.add_metric([file], time_s)
         yield expiry
+
+
+def collect_memory(budget: MemoryBudget) -> Iterator[Metric]:
+    """Yield the metrics of a memory budget and of everything that has registered with it."""
+    yield GaugeMetricFamily(
+        "mailraft_memory_budget_bytes",
+        "Memory budget of the process, or 0 if it has none.",
+        value=budget.limit_bytes or 0,
+    )
+    used = GaugeMetricFamily(
+        "mailraft_memory_used_bytes",
+        "Approximate memory that a cache or a buffer holds, or that work in progress has reserved.",
+        labels=["kind"],
+    )
+    for kind, size_bytes in budget.measure_usage().items():
+        used.add_metric([kind], size_bytes)
+    yield used
+    capacities = GaugeMetricFamily(
+        "mailraft_memory_capacity_bytes", "Maximum size of a cache or a buffer.", labels=["kind"]
+    )
+    for kind, size_bytes in budget.sum_capacities().items():
+        capacities.add_metric([kind], size_bytes)
+    yield capacities
+    rejections = CounterMetricFamily(
+        "mailraft_memory_rejections",
+        "Calls, commands and connections that were refused for lack of memory.",
+        labels=["kind"],
+    )
+    for kind, pool in budget.pools.items():
+        rejections.add_metric([kind], pool.rejections)
+    yield rejections
 
 
 def read_expiry_times_s(credentials: Credentials) -> dict[str, float]:

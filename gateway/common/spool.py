@@ -20,6 +20,8 @@ from dataclasses import dataclass
 from itertools import accumulate
 from typing import TYPE_CHECKING, BinaryIO, Final, Self
 
+from mailraft.wire.memory import process_budget
+
 if TYPE_CHECKING:
     from _typeshed import WriteableBuffer
 
@@ -27,6 +29,8 @@ log = logging.getLogger(__name__)
 
 MIB: Final = 1024 * 1024
 MEMORY_MAX_BYTES: Final = 128 * MIB  # The limit for all spools together.
+# Within any memory budget, the largest message fits even if no temporary file can be written.
+MEMORY_MIN_BYTES: Final = 64 * MIB
 BUFFER_MAX_BYTES: Final = MIB  # The limit for one spool.
 TOTAL_MAX_BYTES: Final = 8192 * MIB  # This counts data in memory and in files.
 ACCOUNT_MAX_BYTES: Final = 2048 * MIB  # One IMAP user must not be able to use up the total.
@@ -55,10 +59,13 @@ class SpoolBudget:
     ) -> None:
         self.writes = asyncio.Semaphore(writes_max)
         self.uploads = asyncio.Semaphore(min(writes_max, UPLOADS_MAX))
-        self.memory_max_bytes = memory_max_bytes
+        self.memory_max_bytes = process_budget.scale(memory_max_bytes, MEMORY_MIN_BYTES)
         self.memory_bytes = self.total_bytes = 0
         self._total_max_bytes, self._account_max_bytes = total_max_bytes, account_max_bytes
         self._account_bytes: Counter[str] = Counter()
+        process_budget.register(
+            "spool", self, lambda self: self.memory_bytes, self.memory_max_bytes
+        )
 
     def open(self, account: str = "") -> Spool:
         """Return a new empty spool, which the caller must close.

@@ -17,6 +17,7 @@ from mailraft.client import AsyncClient, Consistency
 from mailraft.gateway.filtering.mailboxes import AccountMailboxes
 from mailraft.sieve import Redirect, Reject, Result, Settings, Store, Vacation
 from mailraft.v1.account_pb2 import Account
+from mailraft.wire.memory import process_budget
 
 log = logging.getLogger(__name__)
 
@@ -43,6 +44,9 @@ class OutOfOfficeCache:
     def __init__(self) -> None:
         self._entries: LRUCache[tuple[str, str], _CachedReply] = LRUCache(
             _CACHE_BYTES, lambda entry: _ENTRY_OVERHEAD_BYTES + entry.size_bytes
+        )
+        process_budget.register(
+            "out_of_office_cache", self, lambda self: self._entries.currsize, _CACHE_BYTES
         )
 
     async def load_active(

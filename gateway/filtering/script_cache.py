@@ -26,6 +26,7 @@ from mailraft.sieve import Script, ScriptError, compile_script
 from mailraft.sieve.errors import Position
 from mailraft.sieve.inclusions import INCLUDED_TOO_LARGE
 from mailraft.v1 import account_pb2
+from mailraft.wire.memory import process_budget
 
 SCRIPTS_COLLECTION: Final = SCRIPTS_PREFIX.removesuffix("/")
 ACTIVE_COLLECTION: Final = ACTIVE_DOCUMENT.partition("/")[0]
@@ -93,6 +94,9 @@ class ScriptCache:
         )
         self._compiling: dict[_ScriptKey, asyncio.Task[Script]] = {}
         self._compilations: LRUCache[_ScriptKey, _Compilation] = LRUCache(ACCOUNTS_MAX)
+        process_budget.register(
+            "sieve_cache", self, lambda self: self._compiled.currsize, capacity_bytes
+        )
 
     async def load_active(
         self, client: AsyncClient, account: account_pb2.Account, budget: CompileBudget

@@ -40,6 +40,7 @@ from mailraft.gateway.mailboxes.imap_errors import (
 )
 from mailraft.gateway.mailboxes.read_ahead import DownloadBudget
 from mailraft.gateway.sessions.login_state import LoginState, ProtocolLogins
+from mailraft.wire.memory import MIB, process_budget
 
 if TYPE_CHECKING:
     from mailraft.gateway.auth.logins import AuthenticatedUser
@@ -51,6 +52,10 @@ Handler = Callable[["ImapConnection", Any], Awaitable[str]]
 
 # These commands read the changes of the mailbox before they respond, instead of afterwards.
 _SENDS_UPDATES_FIRST = (c.FetchCommand, c.SearchCommand, c.ThreadCommand, c.SelectCommand)
+# These commands hold pages of messages. The others are not refused for lack of memory.
+_BULK_COMMANDS = (c.FetchCommand, c.SearchCommand, c.ThreadCommand, c.CopyCommand)
+_COMMAND_BYTES = MIB // 2
+_COMMAND_MEMORY = process_budget.get_pool("imap_commands", 16 * MIB)
 _BEFORE_LOGIN = (
     c.CapabilityCommand,
     c.NoopCommand,
@@ -334,7 +339,8 @@ class ImapConnection(MailboxSession):
             self.tag = parser.parse_tag(pieces)
             command = await parser.parse_paced(pieces, self.utf8)
             del pieces  # Free the literals.
-            text = await self._execute(command)
+            with _COMMAND_MEMORY.hold(_COMMAND_BYTES if isinstance(command, _BULK_COMMANDS) else 0):
+                text = await self._execute(command)
         except CommandTooLargeError as error:
             self._send_error(error.tag, error)
         except ByeError:

@@ -16,10 +16,14 @@ from mailraft.gateway.common.stream import close_gracefully
 from mailraft.gateway.listeners.kinds import LISTENER_KINDS
 from mailraft.gateway.listeners.proxy import ProxyAdmission, ProxyPolicy, SocketHandover
 from mailraft.gateway.listeners.sockets import ConnectionHandler, start_server
+from mailraft.wire.memory import KIB, process_budget
 
 log = logging.getLogger(__name__)
 
 TLS_HANDSHAKE_TIMEOUT_S: Final = 10.0
+# The resident size already includes the open connections, so their reservations are small.
+_CONNECTION_BYTES = 4 * KIB
+_GUARANTEED_BYTES = 128 * _CONNECTION_BYTES
 
 
 class ListenerGroup:
@@ -42,6 +46,10 @@ class ListenerGroup:
         self._reuse_port, self._proxy = reuse_port, proxy or ProxyPolicy()
         self._servers: list[asyncio.Server] = []
         self._pools = {pool: set[asyncio.Task[None]]() for pool in pool_limits}
+        self._memory = {
+            pool: process_budget.get_pool(f"{pool}_connections", _GUARANTEED_BYTES)
+            for pool in pool_limits
+        }
         # These connections wait for their PROXY header or for the TLS handshake that follows it.
         self._pending = {pool: set[asyncio.Task[None]]() for pool in pool_limits}
 
@@ -128,8 +136,12 @@ class ListenerGroup:
         assert task is not None
         tasks = self._pools[kind.pool]
         tasks.add(task)
+        memory = self._memory[kind.pool]
+        has_memory = memory.try_reserve(_CONNECTION_BYTES)
+        if not has_memory:
+            memory.rejections += 1
         try:
-            if len(tasks) > self._pool_limits[kind.pool]:
+            if not has_memory or len(tasks) > self._pool_limits[kind.pool]:
                 self._metrics.refused.labels(name).inc()
                 writer.write(kind.busy_reply)
                 return
@@ -141,5 +153,7 @@ class ListenerGroup:
         except Exception:
             log.exception("a connection to the %s listener failed", name)
         finally:
+            if has_memory:
+                memory.release(_CONNECTION_BYTES)
             writer.close()
             tasks.discard(task)

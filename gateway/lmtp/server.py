@@ -43,6 +43,7 @@ from mailraft.gateway.mailboxes.defaults import DefaultMailboxes
 from mailraft.gateway.maillog.writer import LoggedMessage, MailLog
 from mailraft.gateway.quota.warning_mail import QuotaWarnings
 from mailraft.wire import errors, limits
+from mailraft.wire.memory import MIB, process_budget
 
 LINE_MAX_BYTES: Final = 4_096  # The limit for one command line.
 IDLE_TIMEOUT_S: Final = 300.0  # RFC 5321 section 4.5.3.2.7
@@ -55,6 +56,9 @@ _INVALID_UTF8 = re.compile(r"[\udc80-\udcff]")
 _XFORWARD_IDENT = re.compile(
     rf"(?:\A| )IDENT=({QUEUE_ID_PATTERN})(?: |\Z)", re.IGNORECASE | re.ASCII
 )
+# Besides its spool, a transaction holds the buffers of its connection and its recipients.
+_TRANSACTION_BYTES = MIB // 2
+_TRANSACTION_MEMORY = process_budget.get_pool("lmtp_transactions", 16 * MIB)
 
 
 @dataclass(slots=True)
@@ -195,6 +199,7 @@ class _LmtpSession:
         self._queue_id = ""
         if self._transaction is not None:
             self._lmtp.busy_sessions.discard(self)
+            _TRANSACTION_MEMORY.release(_TRANSACTION_BYTES)
             self._transaction.spool.close()
             self._transaction = None
 
@@ -245,6 +250,12 @@ class _LmtpSession:
             self._queue_id = ""
             if path.size_bytes > limits.UPLOAD_MAX_BYTES:
                 await self._reply(self._lmtp.refuse(message, "", TOO_LARGE))
+                return
+            try:
+                _TRANSACTION_MEMORY.reserve(_TRANSACTION_BYTES)
+            except errors.OverloadedError:
+                reply = "452 4.3.1 insufficient memory: try again later"
+                await self._reply(self._lmtp.refuse(message, "", reply))
                 return
             self._transaction = _MailTransaction(
                 message, self._lmtp.budget.open(), path.envelope_id

@@ -12,9 +12,11 @@ from mailraft.client import AsyncClient, Page, Session
 from mailraft.common.pacing import SharedPacer
 from mailraft.v1 import common_pb2
 from mailraft.wire import limits
+from mailraft.wire.memory import process_budget
 
 DOWNLOADS_MAX: Final = 32  # This many downloads of a server can have full pages at a time.
 FULL_PAGE_BYTES: Final = limits.BODY_PAGE_MAX_BYTES
+_DOWNLOAD_BYTES: Final = 2 * FULL_PAGE_BYTES  # One page is sent while the next is read.
 SMALL_PAGE_BYTES: Final = limits.BODY_IN_PAGE_MAX_BYTES
 ONE_BODY_BYTES: Final = 1  # The first message of a page always fits.
 SMALL_READ_MESSAGES: Final = 100  # The metadata of this many messages needs no turn.
@@ -35,8 +37,14 @@ class DownloadBudget:
     """
 
     def __init__(self) -> None:
-        self._free = DOWNLOADS_MAX
+        max_bytes = process_budget.scale(DOWNLOADS_MAX * _DOWNLOAD_BYTES)
+        self._downloads_max = max_bytes // _DOWNLOAD_BYTES
+        self._free = self._downloads_max
         self.pacer = SharedPacer()
+        process_budget.register("read_ahead", self, DownloadBudget._measure, max_bytes)
+
+    def _measure(self) -> int:
+        return (self._downloads_max - self._free) * _DOWNLOAD_BYTES
 
     @contextmanager
     def reserve(self) -> Iterator[int]:

@@ -28,6 +28,7 @@ from mailraft.gateway.mailboxes import uids as uid_ranges
 from mailraft.gateway.mailboxes.content import MessageContent
 from mailraft.gateway.pop3.uidl_table import UidlTable
 from mailraft.v1 import common_pb2, mailbox_pb2, message_pb2
+from mailraft.wire.memory import process_budget
 
 log = logging.getLogger(__name__)
 
@@ -92,6 +93,7 @@ class ListingCache:
             WeakValueDictionary()
         )
         self._reads = asyncio.Semaphore(CONCURRENT_READS_MAX)
+        process_budget.register("pop3_cache", self, lambda self: self._total_bytes, max_bytes)
 
     async def read(self, client: AsyncClient, account: str) -> InboxListing:
         """Return the current listing of an account's INBOX. Raises MailraftError.

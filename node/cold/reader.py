@@ -34,6 +34,7 @@ from mailraft.objects.encryption import (
 )
 from mailraft.objects.s3 import BucketError, ObjectMissingError
 from mailraft.wire import errors
+from mailraft.wire.memory import process_budget
 
 log = logging.getLogger(__name__)
 
@@ -74,6 +75,9 @@ class ColdReader:
         self._run_in_thread = run_in_thread or self._run_in_pool
         self._pool: ThreadPoolExecutor | None = None
         self._cache = LRUCache[_SegmentKey, bytes](access.options.cache_bytes, len)
+        process_budget.register(
+            "cold_cache", self, lambda self: self._cache.currsize, access.options.cache_bytes
+        )
         self._loading: dict[_SegmentKey, asyncio.Task[_Segments]] = {}
         self._requests: dict[asyncio.Task[_Segments], range] = {}
         self._opened: tuple[float, OpenBucket] | None = None
@@ -163,7 +167,8 @@ class ColdReader:
 
     def _start_request(self, pack: PackObject, numbers: range) -> None:
         size_bytes = SEGMENT_BYTES * sum(map(len, self._requests.values()))
-        if len(self._requests) >= REQUESTS_MAX or size_bytes >= REQUEST_BYTES_MAX:
+        max_bytes = process_budget.scale(REQUEST_BYTES_MAX)
+        if len(self._requests) >= REQUESTS_MAX or size_bytes >= max_bytes:
             raise _make_unavailable_error("too many reads are waiting for the bucket")
         if not self._requests:
             self._progress_s = self._now_s()

@@ -68,6 +68,7 @@ class Journal:
         self._start_commit = max(stored.applied_index, stored.base.index)
         self._tail: OrderedDict[int, Entry] = OrderedDict()
         self._tail_bytes = 0
+        self.tail_share_bytes = TAIL_BYTES_MAX  # The host lowers this if memory is limited.
         self._is_witness = is_witness(stored.replica)
         self.sizes = LogSizes(stored.base.index, stored.last_index, stored.log_bytes)
         # The configurations in the log, starting with the one at the base.
@@ -160,6 +161,11 @@ class Journal:
             index += 1
         return entries
 
+    @property
+    def tail_bytes(self) -> int:
+        """The size of the entries that are cached in memory."""
+        return self._tail_bytes
+
     def take_writes(self) -> tuple[LogWrite, ...]:
         """Return this step's writes in program order, and trim the in-memory tail.
 
@@ -169,7 +175,7 @@ class Journal:
         self._finish_append()
         writes, self._writes = tuple(self._writes), []
         bytes_max = WITNESS_TAIL_BYTES_MAX if self._is_witness else TAIL_BYTES_MAX
-        while self._tail_bytes > bytes_max:
+        while self._tail_bytes > min(bytes_max, self.tail_share_bytes):
             _, entry = self._tail.popitem(last=False)
             self._tail_bytes -= entry.size_bytes
         return writes

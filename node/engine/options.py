@@ -24,6 +24,7 @@ _WINDOW_BITS: Final = -14  # This is RocksDB's default; zstd ignores it.
 _STATE_DICTIONARY_BYTES: Final = 64 * KIB
 _BLOB_FILE_MAX_BYTES: Final = 64 * MIB
 _ZSTD_FAST, _ZSTD_DEFAULT = 1, 3  # Compression levels of zstd.
+BLOB_CACHE_BYTES: Final = 32 * MIB  # The file in _BLOB_CACHE_OPTIONS sets this capacity.
 _BLOB_CACHE_OPTIONS: Final = Path(__file__).with_name("blob_cache")
 
 

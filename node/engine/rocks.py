@@ -14,6 +14,7 @@ import time
 from collections import deque
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from concurrent.futures import Executor, ThreadPoolExecutor
+from functools import partial
 from itertools import repeat
 from pathlib import Path
 from stat import S_ISREG
@@ -52,6 +53,7 @@ from mailraft.node.engine.errors import (
 from mailraft.node.engine.file_layout import FileLayout, parse_layout
 from mailraft.node.engine.files.data_directory import check_manifest
 from mailraft.node.engine.options import (
+    BLOB_CACHE_BYTES,
     StoreOptions,
     choose_blob_file_bytes,
     database_options,
@@ -59,6 +61,7 @@ from mailraft.node.engine.options import (
     table_options,
 )
 from mailraft.node.engine.stalls import StallMeter, TimedCursor
+from mailraft.wire.memory import process_budget
 
 INCOMING_DIRECTORY = "incoming"  # Holds the tables of a snapshot that is being received.
 
@@ -195,6 +198,23 @@ class RocksBackend:
             raise _open_error(path, error) from error
         self._db: Rdict | None = db
         priority.lower_background_priority()
+        self._register_memory(options)
+
+    def _register_memory(self, options: StoreOptions) -> None:
+        # All column families share one block cache.
+        for name, statistic, families, capacity_bytes in (
+            ("block_cache", "block-cache-usage", [keys.STATE], options.block_cache_bytes),
+            ("blob_cache", "blob-cache-usage", [keys.BODY], BLOB_CACHE_BYTES),
+            ("memtables", "size-all-mem-tables", keys.COLUMN_FAMILIES, options.memtable_bytes),
+        ):
+            measure = partial(RocksBackend._sum_property, name=statistic, families=families)
+            process_budget.register(name, self, measure, capacity_bytes)
+
+    def _sum_property(self, name: str, families: Iterable[str]) -> int:
+        if self._db is None:
+            return 0
+        values = (self._families[each].property_int_value(f"rocksdb.{name}") for each in families)
+        return sum(filter(None, values))
 
     @property
     def sequence(self) -> int:

@@ -8,6 +8,7 @@ from collections import deque
 from collections.abc import Callable
 
 from mailraft.internal.v1 import peer_service_pb2, raft_pb2
+from mailraft.wire.memory import process_budget
 
 
 class StreamError(Exception):
@@ -66,6 +67,7 @@ class SendQueue:
         self._bytes_max = bytes_max
         self._frames: deque[bytes] = deque()
         self._stream: OutgoingStream | None = None
+        process_budget.register("raft_send_queues", self, lambda self: self.size_bytes, bytes_max)
 
     def put(self, frame: raft_pb2.ExchangeRequest) -> None:
         # Calling ByteSize() first would cost as much as serializing.

@@ -20,6 +20,7 @@ from mailraft.node.query_index.table_files import TableFiles
 from mailraft.node.replica.shard import Replica
 from mailraft.node.search_index import history
 from mailraft.wire import errors
+from mailraft.wire.memory import MIB, process_budget
 
 QUERY_CACHE_BYTES_DEFAULT = 256 * 1024 * 1024
 # An account with this many messages takes too long to read while a user waits, so it has a file.
@@ -28,6 +29,7 @@ LARGE_ACCOUNT_MESSAGES = 20_000
 _MESSAGE_BYTES = 64
 # This many rows are loaded from a file in the time that reading one message record takes.
 _LOADED_ROWS_PER_RECORD = 100
+_BUILD_MEMORY = process_budget.get_pool("query_builds", 8 * MIB)
 
 # The key prefix of an account and, for a PartialIndex, its mailboxes.
 _IndexKey = bytes | tuple[bytes, frozenset[int]]
@@ -51,6 +53,7 @@ class QueryCache(Collector):
         self._size_bytes = 0
         self._reserved_bytes = 0  # The estimated size of the tables and lists being created.
         self._loads = {"store": 0, "file": 0}
+        process_budget.register("query_cache", self, lambda self: self._size_bytes, max_bytes)
 
     def __contains__(self, key: _IndexKey) -> bool:
         return key in self._indexes
@@ -108,12 +111,14 @@ class QueryCache(Collector):
         needed_bytes = min(needed_bytes, limit_bytes * 2 // 5)
         if self._reserved_bytes + needed_bytes > limit_bytes:
             raise errors.OverloadedError("too many lists are being built on this node; retry later")
+        _BUILD_MEMORY.reserve(needed_bytes)
         self._indexes[key] = index
         self._reserved_bytes += needed_bytes
         index.users[definition] += 1
         try:
             yield index
         finally:
+            _BUILD_MEMORY.release(needed_bytes)
             self._reserved_bytes -= needed_bytes
             index.users -= Counter([definition])
             self._indexes.move_to_end(key)

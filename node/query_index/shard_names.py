@@ -21,11 +21,13 @@ from mailraft.node.query_index.sorted_names import SortedNames
 from mailraft.node.query_index.target_holders import TargetHolders
 from mailraft.v1.account_pb2 import NAME_KIND_ALIAS, NAME_KIND_GROUP, NAME_KIND_TEAM, NAME_KIND_USER
 from mailraft.wire import name_search
+from mailraft.wire.memory import process_budget
 from mailraft.wire.slots import compute_slot
 
 # One step reads or sorts this many names, which takes a few milliseconds.
 READ_NAMES_MAX = 128
 SORTED_NAMES_MAX = 2_048
+_NAME_BYTES = 200  # This estimates the memory for one name and its entries in the lists.
 
 _TEAM_MARK = name_search.TEAM_ATTRIBUTE.encode()
 _FORWARD_MARK = name_search.FORWARD_ATTRIBUTE.encode()
@@ -43,6 +45,7 @@ class ShardNames:
         self._is_sorted = False
         self._outdated: set[str] = set()  # These names have changed before the lists were sorted.
         self._steps = self._build()
+        process_budget.register("name_index", self, lambda self: len(self._kinds) * _NAME_BYTES)
 
     def read_next(self) -> bool:
         """Do one step of the build, or return False if the index is complete."""

@@ -17,6 +17,7 @@ from mailraft.node.common.interfaces import Proposal
 from mailraft.node.common.timing import EntryTimes
 from mailraft.node.replica.commands import affected_accounts, count_document_bytes, count_messages
 from mailraft.wire import errors
+from mailraft.wire.memory import process_budget
 
 # The limits on commands that wait for an entry. Further callers receive OVERLOADED.
 QUEUE_COMMANDS_MAX = 8_192
@@ -136,6 +137,7 @@ class ProposalQueue:
         # The time at which the bulk entry in flight was dequeued.
         self._bulk_s: float | None = None
         self._pause_ends_s = -math.inf
+        process_budget.register("raft_proposals", self, lambda self: self._bytes)
 
     def __len__(self) -> int:
         return len(self._small) + len(self._large)

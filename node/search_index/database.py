@@ -36,7 +36,7 @@ else:
 FORMAT_VERSION = 2
 
 _BUSY_TIMEOUT_S = 1.0
-_CACHE_KIB = 512
+CACHE_KIB = 512
 _WAL_KEPT_BYTES = 4 * 1024 * 1024
 _SEGMENT_ROWS_MAX = 4_096  # The id of a row of bitmaps is its segment times this, plus its number.
 _DELETED_CHUNKS_MAX = 16  # The chunks of a deleted account that one transaction removes.
@@ -114,7 +114,7 @@ class IndexReader:
         )
         self._decompressor = zstandard.ZstdDecompressor()
         try:
-            self._db.execute(f"PRAGMA cache_size = -{_CACHE_KIB}")
+            self._db.execute(f"PRAGMA cache_size = -{CACHE_KIB}")
         except sqlite3.Error:
             self._db.close()
             raise

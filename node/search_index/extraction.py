@@ -22,6 +22,7 @@ from mailraft.node.search_index.cold_bodies import BodySource
 from mailraft.node.search_index.imap_summaries import serialize_summary
 from mailraft.node.search_index.indexer import BodiesPendingError
 from mailraft.wire import bodies
+from mailraft.wire.memory import process_budget
 
 log = logging.getLogger(__name__)
 
@@ -44,12 +45,16 @@ class TextExtractor:
 
     def __init__(self, count_parsed: Callable[[], None]) -> None:
         self._count_parsed = count_parsed
+        self._max_bytes = process_budget.scale(CACHE_BYTES)
         self.clear()
+        process_budget.register(
+            "search_texts", self, lambda self: self._cache.currsize, self._max_bytes
+        )
 
     def clear(self) -> None:
         """Release the cached texts. Call this only between updates."""
         self._cache = FIFOCache[bytes, StoredText](
-            CACHE_BYTES, lambda text: sum(map(len, text.parts)) + _ENTRY_BYTES
+            self._max_bytes, lambda text: sum(map(len, text.parts)) + _ENTRY_BYTES
         )
 
     def read_text(

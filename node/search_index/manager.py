@@ -59,6 +59,7 @@ from mailraft.node.search_index.shard_file import (
     list_stored_shards,
 )
 from mailraft.node.search_index.shard_index import RETRY_MAX_S, RETRY_MIN_S, ShardIndex
+from mailraft.wire.memory import process_budget
 
 log = logging.getLogger(__name__)
 
@@ -408,7 +409,7 @@ class SearchIndex:
         self._uses_runs = len(self._active_accounts) >= runs.ACTIVE_ACCOUNTS_MIN and not self._fills
         self._active_accounts.clear()
         opened_before_s = time.monotonic() - runs.compute_age_limit_s(self._cold_after_ms())
-        runs_max = runs.OPEN_RUNS_MAX if self._uses_runs else 0
+        runs_max = process_budget.scale(runs.OPEN_RUNS_MAX) if self._uses_runs else 0
         for shard in self._shards.values():
             shard.queue_changed()
             shard.close_runs(opened_before_s, runs_max // len(self._shards))

@@ -29,7 +29,8 @@ RUN_AGE_S = 24 * 3_600.0
 COLD_AGE_SHARE = 0.1
 # If fewer accounts change in one interval, their updates take about one percent of a core at most.
 ACTIVE_ACCOUNTS_MIN = 50
-OPEN_RUNS_MAX = 100_000  # This limit is for a whole node. Each run takes about 400 bytes.
+OPEN_RUNS_MAX = 100_000  # This limit is for a whole node.
+OPEN_RUN_BYTES = 400  # This estimates the memory for one run.
 
 
 @dataclass(frozen=True, slots=True)

@@ -12,13 +12,16 @@ from mailraft.node.common.interfaces import Delete, Put
 from mailraft.node.mailstore.cold import rows as cold_rows
 from mailraft.node.replica.shard import Replica
 from mailraft.node.search_index.batches import AccountUpdate
-from mailraft.node.search_index.runs import OpenRun
+from mailraft.node.search_index.database import CACHE_KIB
+from mailraft.node.search_index.runs import OPEN_RUN_BYTES, OpenRun
 from mailraft.node.search_index.shard_file import ShardFile
+from mailraft.wire.memory import process_budget
 
 RETRY_MIN_S, RETRY_MAX_S = 1.0, 3_600.0
 # A follower asks its leader again after a time that grows with the number of waiting accounts, so
 # that asking takes a small share of its CPU.
 POLL_MIN_S, POLL_PER_ACCOUNT_S, POLL_MAX_S = 0.1, 0.01, 60.0
+_SQLITE_BYTES = 2 * CACHE_KIB * 1024  # The reader and the writer each have a page cache.
 _CLOSED_RUNS_MAX = 10_000  # This limits the time for which one call blocks the event loop.
 
 
@@ -36,6 +39,9 @@ class ShardIndex:
         self.changed: set[bytes] = set()  # The accounts that are queued when COLLECT_S has passed.
         # The accounts that wait for more mail, with the oldest run first.
         self.runs: OrderedDict[bytes, OpenRun] = OrderedDict()
+        process_budget.register(
+            "search_index", self, lambda self: _SQLITE_BYTES + len(self.runs) * OPEN_RUN_BYTES
+        )
         self.may_open_run: set[bytes] = set()  # These are queued only because they have changed.
         self.demanded: set[bytes] = set()  # A search has asked for the first index of these.
         # The accounts whose next message is cold, each with the positions of its bodies.

@@ -52,7 +52,9 @@ def _parse_argon2(match: re.Match[str]) -> Verifier:
             return False
         return True
 
-    return Verifier(verify, weak=memory_kib < _ARGON2_STRONG_KIB, in_level_3=True)
+    return Verifier(
+        verify, weak=memory_kib < _ARGON2_STRONG_KIB, in_level_3=True, memory_kib=memory_kib
+    )
 
 
 def _parse_bcrypt(match: re.Match[str]) -> Verifier:
@@ -97,8 +99,9 @@ def _parse_yescrypt(match: re.Match[str]) -> Verifier:
     The pattern admits only the three one-character parameters that crypt_gensalt(3) writes.
     """
     log_blocks, block_size = (_ALPHABET.index(each) + 1 for each in match.group(1, 2))
-    check_cost("memory", 2**log_blocks * block_size // 8, 1, MEMORY_KIB_MAX)
-    return _parse_system_crypt(match)._replace(weak=False)
+    memory_kib = 2**log_blocks * block_size // 8
+    check_cost("memory", memory_kib, 1, MEMORY_KIB_MAX)
+    return _parse_system_crypt(match)._replace(weak=False, memory_kib=memory_kib)
 
 
 def _parse_scrypt(match: re.Match[str]) -> Verifier:
@@ -106,9 +109,10 @@ def _parse_scrypt(match: re.Match[str]) -> Verifier:
         sum(_ALPHABET.index(char) << 6 * position for position, char in enumerate(field))
         for field in match.group(1, 2, 3)
     )
-    check_cost("memory", 2**log_blocks * block_size // 8, 1, MEMORY_KIB_MAX)
+    memory_kib = 2**log_blocks * block_size // 8
+    check_cost("memory", memory_kib, 1, MEMORY_KIB_MAX)
     check_cost("parallelism", parallelism, 1, 4)
-    return _parse_system_crypt(match)._replace(weak=False)
+    return _parse_system_crypt(match)._replace(weak=False, memory_kib=memory_kib)
 
 
 def _parse_sha1_crypt(match: re.Match[str]) -> Verifier:

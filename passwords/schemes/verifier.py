@@ -20,6 +20,8 @@ class Verifier(NamedTuple):
     # The reason why no password can match. Level 3 stored such hashes, so a restore must accept
     # them.
     defect: str = ""
+    # The memory that a verification needs, if the scheme is memory-hard.
+    memory_kib: int = 0
 
 
 def create_defective_verifier(reason: str) -> Verifier:

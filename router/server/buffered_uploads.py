@@ -18,6 +18,7 @@ from mailraft.router.aio.uploads import CHUNK_TIMEOUT_S, upload
 from mailraft.v1 import blob_pb2, error_pb2
 from mailraft.wire import errors, limits
 from mailraft.wire.request_ids import check_request_id
+from mailraft.wire.server import call_memory, large_requests
 from mailraft.wire.server.incoming import RequestStream
 
 # This is the default and the maximum time for storing the large messages of one call.
@@ -25,6 +26,8 @@ STORE_MAX_S = 300.0
 # An upload fails if it could not be resumed for this long.
 STALLED_MAX_S = 15.0
 RETRY_PAUSE_S = 0.1
+# The reservation of the stream itself covers a blob of this size.
+SMALL_BLOB_BYTES = call_memory.STREAM_BYTES // 2
 
 
 class BufferedBlob(NamedTuple):
@@ -50,6 +53,8 @@ async def receive_blob(header: blob_pb2.UploadHeader, requests: RequestStream) -
     data = bytearray()
     while len(data) <= limits.UPLOAD_MAX_BYTES and (chunk := await _read_chunk(requests)):
         requests.hold(len(chunk))
+        if len(data) <= SMALL_BLOB_BYTES < len(data) + len(chunk):
+            await _wait_for_memory(requests)
         data += chunk
     if not data:
         raise errors.BadFieldError(fields={"chunk": "at least one must follow the header"})
@@ -59,6 +64,22 @@ async def receive_blob(header: blob_pb2.UploadHeader, requests: RequestStream) -
             f"the upload of {len(data)} bytes does not match its declared size_bytes or sha256"
         )
     return blob
+
+
+async def _wait_for_memory(requests: RequestStream) -> None:
+    """Reserve the memory for a blob of the maximum size, or raise OverloadedError.
+
+    Uploads that reserved it chunk by chunk could fill the budget without any of them completing.
+    """
+    if requests.open_call is None:
+        return
+    pool = call_memory.BUFFERED_UPLOADS
+    try:
+        async with asyncio.timeout(large_requests.WAIT_MAX_S):
+            await pool.acquire(limits.UPLOAD_MAX_BYTES)
+    except TimeoutError:
+        raise pool.reject() from None
+    requests.open_call.adopt(pool, limits.UPLOAD_MAX_BYTES)
 
 
 async def store_blob(

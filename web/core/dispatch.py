@@ -25,12 +25,15 @@ from mailraft.web.core.errors import WebError, convert_error
 from mailraft.web.core.peers import find_client_address
 from mailraft.web.core.routes import RouteAccess, WebRoute, WebRoutes
 from mailraft.web.core.services import WebServices
+from mailraft.wire.memory import process_budget
 from mailraft.wire.server.access import AuditEntry
 from mailraft.wire.server.rate_limits import TokenBucket
 
 LOGIN_PATH, SECOND_FACTOR_PATH = "/login", "/login/code"
 BODY_MAX_BYTES: Final = 256 * 1024
 FIELDS_MAX: Final = 1_000
+_REQUEST_BYTES: Final = 2 * BODY_MAX_BYTES  # The body exists as bytes and in its parsed form.
+_REQUEST_MEMORY: Final = process_budget.get_pool("web_requests", 32 * _REQUEST_BYTES)
 BODY_TIMEOUT_S, REQUEST_TIMEOUT_S = 20.0, 120.0
 _OWN_ACCOUNT_RULES: Final = (RouteAccess.USER, RouteAccess.ADMIN_ACCOUNT, RouteAccess.SECOND_FACTOR)
 SECURITY_HEADERS: Final = {
@@ -107,7 +110,11 @@ class WebDispatcher:
         network = get_network(context.peer)
         try:
             self._limit_rate(network)
-            with self._running_by_network.acquire(network), self._running.acquire(None):
+            with (
+                self._running_by_network.acquire(network),
+                self._running.acquire(None),
+                _REQUEST_MEMORY.hold(_REQUEST_BYTES),
+            ):
                 async with asyncio.timeout(REQUEST_TIMEOUT_S):
                     return await _run(route, context)
         except Exception as cause:  # noqa: BLE001  # An unexpected one is logged.

@@ -3,6 +3,8 @@
 gRPC reveals the size of a request only after all of it has arrived. Memory is therefore bounded by
 counts: a caller receives a few such requests at a time, and a large one keeps its place until the
 server can work on it. Further requests wait at the sender, under HTTP/2 flow control.
+
+With a memory budget, a request is read only while one of the maximum size would fit.
 """
 
 from __future__ import annotations
@@ -17,6 +19,7 @@ from google.protobuf.descriptor import Descriptor, FieldDescriptor
 
 from mailraft.v1 import delivery_pb2 as pb
 from mailraft.wire import errors, feature_levels, limits, method_policies
+from mailraft.wire.server import call_memory
 from mailraft.wire.server.incoming import REQUEST_MAX_BYTES, receive_request
 from mailraft.wire.server.rate_limits import OpenCall
 
@@ -71,9 +74,10 @@ async def _receive(
     limit: AbstractAsyncContextManager[None],
     check: Callable[[bytes], None],
 ) -> bytes:
+    call_memory.WAITING.reserve(call_memory.WAITING_BYTES)
     try:
         async with asyncio.timeout(WAIT_MAX_S), limit:
-            raw = await receive_request(context, None, None)
+            raw = await _read_within_budget(context, open_call)
             if len(raw) <= REQUEST_MAX_BYTES:
                 open_call.hold(len(raw))
             else:
@@ -84,6 +88,23 @@ async def _receive(
         raise errors.OverloadedError(
             "the server is busy with other large messages; send fewer at a time"
         ) from None
+    finally:
+        call_memory.WAITING.release(call_memory.WAITING_BYTES)
+
+
+async def _read_within_budget(context: Any, open_call: OpenCall) -> bytes:
+    """Read a request of unknown size. A large one keeps its reservation until the call ends."""
+    pool = call_memory.LARGE_REQUESTS
+    unused_bytes = limits.LARGE_REQUEST_MAX_BYTES
+    await pool.acquire(unused_bytes)
+    try:
+        raw = await receive_request(context, None, None)
+        if len(raw) > REQUEST_MAX_BYTES:
+            open_call.adopt(pool, len(raw))
+            unused_bytes -= len(raw)
+        return raw
+    finally:
+        pool.release(unused_bytes)
 
 
 def check_mostly_content(raw: bytes, path: tuple[int, ...]) -> None:

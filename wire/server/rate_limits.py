@@ -17,6 +17,7 @@ from contextlib import asynccontextmanager, nullcontext
 from dataclasses import dataclass, field
 
 from mailraft.wire import errors
+from mailraft.wire.memory import MemoryPool, process_budget
 from mailraft.wire.server.access import Principal, Role
 
 # A bucket holds this many seconds of its rate, so that bursts pass but sustained load is limited.
@@ -31,6 +32,7 @@ CONCURRENT_RECEIVES_MAX = 16  # gRPC buffers each request entirely before its si
 # sends at a time, and on how many large ones the server works.
 MAIL_RECEIVES_MAX = 8
 LARGE_REQUESTS_MAX = 3
+BUDGET_PER_LARGE_REQUEST_BYTES = 384 * 1024 * 1024  # A small memory budget allows fewer of them.
 # Such requests for a gateway also have a limit for all callers together.
 GATEWAY_RECEIVES_MAX = 6
 GATEWAY_RECEIVES_PER_CALLER_MAX = 3
@@ -150,6 +152,7 @@ class OpenCall:
         "_callers",
         "_held_bytes",
         "_is_large",
+        "_reservations",
         "_streaming",
         "_usage",
         "request_bytes",
@@ -166,6 +169,7 @@ class OpenCall:
         self._streaming = streaming
         self._held_bytes = self.request_bytes = 0
         self._is_large = False
+        self._reservations: list[tuple[MemoryPool, int]] = []
 
     @property
     def receiving_mail(self) -> asyncio.Semaphore:
@@ -199,12 +203,18 @@ class OpenCall:
         if usage is not None:
             usage.held_bytes += size_bytes
 
+    def adopt(self, pool: MemoryPool, size_bytes: int) -> None:
+        """Take over a reservation in the memory budget, which `close()` then releases."""
+        self._reservations.append((pool, size_bytes))
+
     def close(self) -> None:
         """Release the call's concurrency slot and its reserved memory. Call this exactly once."""
         if self._admission is not None:
             self._admission.leave(streaming=self._streaming)
         if self._is_large:
             self._callers.large_requests.release()
+        for pool, size_bytes in self._reservations:
+            pool.release(size_bytes)
         self._callers.held_bytes -= self._held_bytes
         if self._usage is not None:
             self._usage.held_bytes -= self._held_bytes
@@ -221,7 +231,7 @@ class CallerLimiter:
         self.held_bytes = 0
         self.receiving_mail = asyncio.Semaphore(MAIL_RECEIVES_MAX)  # All exempt callers share it.
         self.receiving_for_gateway = asyncio.Semaphore(GATEWAY_RECEIVES_MAX)
-        self.large_requests = asyncio.Semaphore(LARGE_REQUESTS_MAX)
+        self.large_requests = asyncio.Semaphore(_choose_large_requests_max())
 
     def get_usage(self, caller: Principal | None) -> CallerUsage | None:
         """Return the usage record of a caller, or None if it is exempt from limits.
@@ -297,6 +307,13 @@ class CallerLimiter:
         bucket.refill(self._now())
         bucket.level -= size_bytes
         return max(0.0, -bucket.level / bucket.per_s)
+
+
+def _choose_large_requests_max() -> int:
+    if process_budget.limit_bytes is None:
+        return LARGE_REQUESTS_MAX
+    count = process_budget.limit_bytes // BUDGET_PER_LARGE_REQUEST_BYTES
+    return max(1, min(count, LARGE_REQUESTS_MAX))
 
 
 def _compute_retry_delay_ms(wait_s: float) -> int:

@@ -11,13 +11,16 @@ from pydantic_settings import BaseSettings, PydanticBaseSettingsSource, Settings
 from mailraft.cluster.control.topology.addresses import is_loopback
 from mailraft.cluster.process.log_level import LogLevel
 from mailraft.cluster.process.settings.fields import (
+    MIB,
     Address,
     Duration,
+    Size,
     TcpListenerAddress,
     require_pattern,
 )
 
 ENV_PREFIX = "MAILRAFT_"
+MEMORY_BUDGET_MIN_BYTES = 128 * MIB
 
 LogFormat = Literal["auto", "json", "console"]
 Component = Literal["node", "router", "client", "gateway", "web", "cluster", "wire"]
@@ -108,6 +111,12 @@ class ProcessSettings(BaseSettings):
 
     Keep this below the open file limit.
     """
+    memory_budget_bytes: Size | None = Field(default=None, ge=0)
+    """Memory that this process may use, in bytes; 0 disables the budget.
+
+    The default is the memory limit of its container or systemd unit, if there is one. Work that
+    does not fit is refused with a temporary error. Below 2 GiB, the default cache sizes shrink.
+    """
     stop_grace_s: Duration = Field(default=5.0, ge=0, le=300)
     """Seconds that running calls may continue after the process receives a stop signal."""
 
@@ -125,6 +134,14 @@ class ProcessSettings(BaseSettings):
     def _check_collector_tls(self) -> Self:
         if self.trace_insecure and self.trace_ca_file is not None:
             raise ValueError("trace_insecure: must not be set together with trace_ca_file")
+        return self
+
+    @model_validator(mode="after")
+    def _require_usable_memory_budget(self) -> Self:
+        if self.memory_budget_bytes and self.memory_budget_bytes < MEMORY_BUDGET_MIN_BYTES:
+            raise ValueError(
+                f"memory_budget_bytes: must be 0 or at least {MEMORY_BUDGET_MIN_BYTES // MIB}M"
+            )
         return self
 
     @classmethod

@@ -19,6 +19,7 @@ from mailraft.client import AsyncClient, Consistency, errors
 from mailraft.gateway.mailboxes import flags, uids
 from mailraft.v1 import change_pb2, mailbox_pb2, message_service_pb2
 from mailraft.wire import limits
+from mailraft.wire.memory import process_budget
 
 # An index that is behind by more pages of changes than this is cleared and rebuilt.
 PAGES_MAX: Final = 10
@@ -179,6 +180,7 @@ class MailboxIndexCache:
             WeakValueDictionary()
         )
         self._sizes: OrderedDict[MailboxIndex, int] = OrderedDict()
+        process_budget.register("imap_cache", self, lambda self: self._bytes, max_bytes)
 
     def get_or_create(
         self,

@@ -6,7 +6,7 @@ import asyncio
 import hmac
 import secrets
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from dataclasses import replace
 from typing import TypeVar
 
@@ -26,6 +26,7 @@ from mailraft.v1 import common_pb2
 from mailraft.v1 import login_pb2 as pb
 from mailraft.wire import errors, feature_levels, limits, tokens
 from mailraft.wire.alias_etags import ETAG_MAX_BYTES, compute_alias_etag
+from mailraft.wire.memory import process_budget
 from mailraft.wire.server import access
 
 # Verifying a password is expensive in CPU time and memory, so checks run one at a time and their
@@ -36,6 +37,8 @@ CHECKS_WAITING_MAX = 64
 SUCCESS_CACHE_TTL_S, SUCCESS_CACHE_ENTRIES_MAX = 600.0, 50_000
 # A login waits at most this long for its rehash to be committed.
 REHASH_TIMEOUT_S = 2.0
+_HASH_BYTES = passwords.MEMORY_KIB * 1024
+_HASH_MEMORY = process_budget.get_pool("password_hashing", _HASH_BYTES)
 _T = TypeVar("_T")
 _LINEARIZABLE = common_pb2.CONSISTENCY_LINEARIZABLE
 
@@ -149,7 +152,8 @@ class PasswordCheckHandler:
         for cached, stored in hashes.items():
             if self._success_cache.has(stored, password, call.node.now_s()):
                 return cached
-        name = await self._compute(_find_match, hashes, password)
+        size_bytes = max(map(passwords.estimate_memory_bytes, hashes.values()))
+        name = await self._compute(_find_match, hashes, password, size_bytes=size_bytes)
         if name is None:
             raise errors.LoginFailedError
         self._success_cache.add(hashes[name], password)
@@ -174,10 +178,12 @@ class PasswordCheckHandler:
         await mutations.propose(replica, command, replace(call, deadline_s=now_s + timeout_s))
         self._success_cache.add(new_hash, request.password)
 
-    async def _compute(self, function: Callable[..., _T], *arguments: object) -> _T:
+    async def _compute(
+        self, function: Callable[..., _T], *arguments: object, size_bytes: int = _HASH_BYTES
+    ) -> _T:
         """Run a password hash function in a worker thread, one call at a time.
 
-        Raises OverloadedError if too many calls are already waiting.
+        Raises OverloadedError if too many calls are already waiting, or if memory is short.
         """
         if self._waiting >= CHECKS_WAITING_MAX:
             raise errors.OverloadedError(
@@ -185,8 +191,15 @@ class PasswordCheckHandler:
             )
         self._waiting += 1
         try:
-            async with self._lock:
-                return await asyncio.to_thread(function, *arguments)
+            await self._lock.acquire()
+            with ExitStack() as resources:
+                resources.callback(self._lock.release)
+                resources.enter_context(_HASH_MEMORY.hold(size_bytes))
+                hashing = asyncio.get_running_loop().run_in_executor(None, function, *arguments)
+                # The thread continues if the call is cancelled, so it keeps its turn and memory.
+                held = resources.pop_all()
+                hashing.add_done_callback(lambda _: held.close())
+            return await asyncio.shield(hashing)
         finally:
             self._waiting -= 1
 

@@ -21,6 +21,7 @@ from mailraft.node.mailstore.queries.flags import FlagListing
 from mailraft.node.mailstore.rules import UINT32_MAX
 from mailraft.v1 import message_service_pb2 as pb
 from mailraft.wire import limits
+from mailraft.wire.memory import process_budget
 
 CACHE_BYTES = 32 * 1024 * 1024
 MESSAGES_MIN = 1_000  # A smaller mailbox is listed quickly without the cache.
@@ -125,7 +126,9 @@ class FlagCache:
     """
 
     def __init__(self) -> None:
-        self._entries = LRUCache[Hashable, CachedFlags](CACHE_BYTES, lambda each: each.size_bytes)
+        max_bytes = process_budget.scale(CACHE_BYTES)
+        self._entries = LRUCache[Hashable, CachedFlags](max_bytes, lambda each: each.size_bytes)
+        process_budget.register("flag_cache", self, lambda self: self._entries.currsize, max_bytes)
 
     def take(
         self, key: Hashable, view: View, account_id: str, mailbox: MailboxRecord
@@ -138,7 +141,7 @@ class FlagCache:
 
     def put(self, key: Hashable, entry: CachedFlags) -> None:
         """Keep an entry for later calls."""
-        if entry.is_worth_keeping:
+        if entry.is_worth_keeping and entry.size_bytes <= self._entries.maxsize:
             self._entries[key] = entry
 
 

@@ -22,6 +22,7 @@ from mailraft.internal.v1 import record_pb2
 from mailraft.node.mailstore.queries import mailbox_history
 from mailraft.node.services.read_levels import AccountReadView
 from mailraft.v1 import message_service_pb2 as pb
+from mailraft.wire.memory import process_budget
 
 CACHE_BYTES_DEFAULT = 64 * 1024 * 1024
 # Larger pages are not cached. They come from exports and synchronizations, which read each page
@@ -70,6 +71,7 @@ class PageCache(Collector):
         self._page_bytes_max = min(PAGE_BYTES_MAX, max_bytes - _OVERHEAD_BYTES)
         # The state of each mailbox, by account and number, for as long as it has a page.
         self._mailboxes = WeakValueDictionary[tuple[str, int], _MailboxState]()
+        process_budget.register("page_cache", self, lambda self: self._pages.currsize, max_bytes)
 
     def find_slot(
         self,

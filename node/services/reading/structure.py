@@ -17,6 +17,7 @@ from mailraft.node.services.reading import blob_source, line_ends
 from mailraft.node.services.writing.content import INLINE_MAX_BYTES
 from mailraft.v1 import blob_pb2 as pb
 from mailraft.wire import errors, tokens
+from mailraft.wire.memory import process_budget
 
 CACHE_MAX_BYTES = 8 * 1024 * 1024
 _ENTRY_BYTES = 200  # The approximate overhead of a cache entry.
@@ -27,7 +28,7 @@ _Key = tuple[int, int, int]  # The group, log index and ordinal of an immutable 
 
 class StructureService:
     def __init__(self) -> None:
-        self._cache = _Cache(CACHE_MAX_BYTES)
+        self._cache = _Cache(process_budget.scale(CACHE_MAX_BYTES))
         self._large_message_lock = asyncio.Lock()
 
     async def GetStructure(
@@ -130,6 +131,9 @@ class _Cache:
 
     def __init__(self, max_bytes: int) -> None:
         self._entries = LRUCache[_Key, bytes](max_bytes, lambda value: len(value) + _ENTRY_BYTES)
+        process_budget.register(
+            "structure_cache", self, lambda self: self._entries.currsize, max_bytes
+        )
 
     def get(self, key: _Key) -> bytes | None:
         return self._entries.get(key)

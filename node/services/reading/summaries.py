@@ -14,6 +14,7 @@ from dataclasses import dataclass
 from mailraft.internal.v1 import record_pb2
 from mailraft.node.services import convert
 from mailraft.v1 import message_service_pb2
+from mailraft.wire.memory import process_budget
 from mailraft.wire.server.serialized import encode_tag
 from mailraft.wire.varints import encode_varint
 
@@ -42,6 +43,8 @@ class SummaryCache:
         # Every listed message is looked up here, and cachetools does its lookups in Python code.
         self._entries: OrderedDict[tuple[int, bytes], _CachedSummary] = OrderedDict()
         self._bytes = 0
+        self._max_bytes = process_budget.scale(CACHE_BYTES_MAX)
+        process_budget.register("message_cache", self, lambda self: self._bytes, self._max_bytes)
 
     def serialize(
         self, records: Sequence[bytes], converter: convert.MessageConverter, bytes_max: int
@@ -73,7 +76,7 @@ class SummaryCache:
         replaced = self._entries.pop(key, None)
         self._bytes += entry.size_bytes - (replaced.size_bytes if replaced else 0)
         self._entries[key] = entry
-        while self._bytes > CACHE_BYTES_MAX:
+        while self._bytes > self._max_bytes:
             self._bytes -= self._entries.popitem(last=False)[1].size_bytes
 
 
