@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import secrets
 import time
-from collections.abc import Collection, Coroutine, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Coroutine, Iterable, Mapping, Sequence
 from contextlib import AsyncExitStack, ExitStack, suppress
 from dataclasses import dataclass, field
 from functools import cached_property
@@ -377,19 +377,28 @@ class NodeServer:
     # ---- lifecycle -------------------------------------------------------------------------------
 
     async def start(
-        self, extra: Sequence[BoundService] = (), wrap: HandlerWrapper | None = None
+        self,
+        extra: Sequence[BoundService] = (),
+        wrap: HandlerWrapper | None = None,
+        add_internal: Callable[[grpc.aio.Server], None] | None = None,
     ) -> str:
         """Start serving, including the `extra` services, and return the listening address.
 
-        Raises OSError if the port is in use, in which case everything is closed again.
+        `add_internal` registers services outside the public API. Raises OSError if the port is in
+        use, in which case everything is closed again.
         """
         try:
-            return await self._start(extra, wrap)
+            return await self._start(extra, wrap, add_internal)
         except BaseException:
             await self.stop(0.0)
             raise
 
-    async def _start(self, extra: Sequence[BoundService], wrap: HandlerWrapper | None) -> str:
+    async def _start(
+        self,
+        extra: Sequence[BoundService],
+        wrap: HandlerWrapper | None,
+        add_internal: Callable[[grpc.aio.Server], None] | None,
+    ) -> str:
         options = self._options
         runtime = self._runtime
         server = self._new_server()
@@ -410,6 +419,8 @@ class NodeServer:
         )
         cold = self._add_cold_storage_service(server)
         peers = self._add_node_services(server, cold)
+        if add_internal is not None:
+            add_internal(server)
         if options.peer_address is not None:
             self._listener.start(options.peer_address)
             self._cleanups.push_async_callback(self._listener.stop)

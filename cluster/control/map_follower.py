@@ -32,8 +32,8 @@ CATCH_UP_S = 1.0  # How long startup waits for unresponsive nodes.
 class MapFollower:
     """Follows the cluster map until `run` is cancelled.
 
-    `on_exit` is called with None when the map shows that this node was removed, or with a
-    TooOldError when this version does not support the cluster's feature level.
+    `on_exit` is called with None when the map shows that this node was removed or replaced, or with
+    a TooOldError when this version does not support the cluster's feature level.
     """
 
     def __init__(
@@ -154,11 +154,15 @@ class MapFollower:
             without_hints.epoch > self._maps.epoch
             and without_hints.cluster_id == self._maps.cluster_id
             and this_node is not None
-            and this_node.state == cluster_pb2.NODE_STATE_REMOVED
         ):
-            log.warning("node %d was removed from the cluster", self._maps.node)
-            self._on_exit(None)
-            return
+            if this_node.state == cluster_pb2.NODE_STATE_REMOVED:
+                log.warning("node %d was removed from the cluster", self._maps.node)
+                self._on_exit(None)
+                return
+            if self._maps.is_replaced_by(this_node):
+                log.warning("another volume has registered as %s", this_node.name)
+                self._on_exit(None)
+                return
         try:
             if self._maps.install(without_hints):
                 log.info("installed the cluster map of epoch %d", without_hints.epoch)

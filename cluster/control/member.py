@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 
 from mailraft.cluster.control import startup
 from mailraft.cluster.control.admin import AdminHandlers
@@ -14,6 +14,7 @@ from mailraft.cluster.control.map_follower import MapFollower
 from mailraft.cluster.control.meta.machine import MetaStateMachine
 from mailraft.cluster.control.metagroup import MetaGroup
 from mailraft.cluster.control.second_cluster import SecondClusterGuard
+from mailraft.cluster.control.seeds.registration import NodeRegistrar
 from mailraft.cluster.control.topology.maps import ClusterMaps
 from mailraft.cluster.errors import TooOldError
 from mailraft.node.runtime.loop import now_s
@@ -57,8 +58,14 @@ class ClusterMember:
     """
 
     def __init__(
-        self, options: NodeOptions, maps: ClusterMaps, initial_cluster_state: str = "new"
+        self,
+        options: NodeOptions,
+        maps: ClusterMaps,
+        initial_cluster_state: str = "new",
+        *,
+        create_registrar: Callable[[MetaGroup, Controller], NodeRegistrar] | None = None,
     ) -> None:
+        self._create_registrar = create_registrar
         self._initial_cluster_state = initial_cluster_state
         self.failed: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._options, self._maps = options, maps
@@ -87,10 +94,14 @@ class ClusterMember:
         jobs = JobHandlers(meta, controller, now_s=now_s)
         routes = _NodeRoutes(node, maps)
         self._forwarder = Forwarder(routes, credentials)
+        registrar = self._create_registrar(meta, controller) if self._create_registrar else None
         address = routes.listen_address = await node.start(
             [AdminHandlers(meta, controller, jobs).service(), jobs.service()],
             self._forwarder.wrap_handlers,
+            registrar.add_to_server if registrar else None,
         )
+        if registrar is not None:
+            node.start_task(registrar.declare_task())
         for task in follower.declare_tasks(meta, node.timer):
             node.start_task(task)
         node.start_task(controller.declare_task())

@@ -35,6 +35,8 @@ from mailraft.cluster.process.settings import (
 )
 from mailraft.cluster.process.settings.fields import find_missing_web_module, require_extra
 from mailraft.common import file_status
+from mailraft.router.core.placeholder_map import make_placeholder_map
+from mailraft.v1 import cluster_pb2
 from mailraft.wire import tracing
 from mailraft.wire.credentials import (
     SHARED_NODE_NAME,
@@ -81,7 +83,7 @@ class ManagedServer(Protocol):
 def run_node(settings: NodeSettings) -> int:
     """Run a storage node until it receives a stop signal, and return the exit status."""
     check_extras(settings)
-    key = _configure_logs(settings, process="node", node=settings.node)
+    key = _configure_logs(settings, process="node", node=settings.node or settings.resolve_name())
     from mailraft.node.common.interfaces import LogCorruptError
     from mailraft.node.engine.errors import EngineError
 
@@ -158,11 +160,11 @@ def check_extras(settings: ProcessSettings) -> None:
 
 
 def get_identity(settings: ProcessSettings) -> str:
-    """Return node-NUMBER, router, gateway or web."""
+    """Return node-NUMBER, node if the cluster assigns the number, router, gateway or web."""
     if isinstance(settings, WebSettings):
         return "web"
     if isinstance(settings, NodeSettings):
-        return f"node-{settings.node}"
+        return SHARED_NODE_NAME if settings.join else f"node-{settings.node}"
     return "gateway" if isinstance(settings, GatewaySettings) else "router"
 
 
@@ -260,6 +262,7 @@ def build_cold_options(settings: NodeSettings) -> ColdOptions:
 
 def _build_node(settings: NodeSettings, account_key: bytes) -> ManagedServer:
     from mailraft.cluster.control.member import ClusterMember
+    from mailraft.cluster.control.seeds.seeded_node import SeededNode
     from mailraft.node.engine.disk_space import DiskReserve
     from mailraft.node.engine.options import StoreOptions
     from mailraft.node.native.library import core
@@ -288,11 +291,19 @@ def _build_node(settings: NodeSettings, account_key: bytes) -> ManagedServer:
         scrub_bytes_per_s=settings.scrub_bytes_per_s,
         search_index=settings.search_index,
         search_index_on_demand=settings.search_index_on_demand,
-        auto_rebalance=settings.auto_rebalance,
+        auto_rebalance=settings.resolve_auto_rebalance(),
         connections_max=settings.connections_max,
         caller_limits=build_caller_limits(settings),
         cold=build_cold_options(settings),
     )
+    if settings.map_file is None or settings.node is None:
+        description = cluster_pb2.Node(
+            name=settings.resolve_name(),
+            address=settings.resolve_address(),
+            zone=settings.zone,
+            host=settings.resolve_host(),
+        )
+        return SeededNode(options, description, settings.join)
     maps = ClusterMaps.open(
         settings.map_file, settings.node, settings.data_dir, reach=settings.reach
     )
@@ -306,7 +317,10 @@ class _RouterProcess:
     def __init__(self, settings: RouterSettings, account_key: bytes) -> None:
         self.failed: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._settings, self._account_key = settings, account_key
-        self._map = mapfile.load(settings.map_file)
+        if settings.map_file is None:
+            self._map = make_placeholder_map(settings.join)
+        else:
+            self._map = mapfile.load(settings.map_file)
         self._credentials = load_credentials(settings)
         self._running: RouterServer | None = None
 
@@ -327,6 +341,7 @@ class _RouterProcess:
             registry=REGISTRY,
             slow_call_ms=self._settings.slow_call_ms,
             zone=self._settings.zone,
+            seeds=self._settings.join,
             calls_max=self._settings.calls_max,
             audit_file=self._settings.audit_file,
             account_key=self._account_key,

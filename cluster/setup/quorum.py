@@ -108,11 +108,15 @@ def main(config: str, timeout_s: str) -> None:
     try:
         loaded = settings.load(settings.NodeSettings, Path(config))
         credentials = compose.load_credentials(loaded)
+        map_file = loaded.map_file
+        node = loaded.node
+        if map_file is None or node is None:
+            sys.exit(f"{config} has the setting join, which bundles do not use")
 
         def load_map() -> cluster_pb2.ClusterMap:
-            return ClusterMaps.open(loaded.map_file, loaded.node, loaded.data_dir).current()
+            return ClusterMaps.open(map_file, node, loaded.data_dir).current()
 
-        waiting = wait_for_permission(load_map, loaded.node, credentials, float(timeout_s))
+        waiting = wait_for_permission(load_map, node, credentials, float(timeout_s))
         verdict = asyncio.run(waiting)
     except ClusterError as error:
         sys.exit(error.message)

@@ -461,6 +461,7 @@ class Peer:
     address: str
     zone: str = ""
     host: str = ""
+    registration_id: str = ""  # If set, only the process with this ID may act as the node.
 
 
 class ClusterView(Protocol):

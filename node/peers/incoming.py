@@ -83,6 +83,10 @@ class FrameReceiver:
         if reason := check_caller(self._view, hello, names):
             self.unknown_callers.record(hello, names)
             raise HelloRejectedError(grpc.StatusCode.PERMISSION_DENIED, reason)
+        sender = next(each for each in self._view.peers() if each.node == hello.from_node)
+        if sender.registration_id not in ("", hello.registration_id):
+            reason = f"another volume has registered as {sender.name}"
+            raise HelloRejectedError(grpc.StatusCode.PERMISSION_DENIED, reason)
         level = hello.feature_level or feature_levels.FIRST
         if level < self._view.feature_level:
             reason = describe_too_old(self._view, hello.from_node, level)

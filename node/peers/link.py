@@ -306,10 +306,12 @@ class PeerLink:
     async def _open_session(self, create_stream: Callable[[], OutgoingStream]) -> _Session:
         """Open both streams of a new session. Raises StreamError."""
         addresses = {peer.node: peer.address for peer in self._view.peers()}
+        registrations = {peer.node: peer.registration_id for peer in self._view.peers()}
         hello = raft_pb2.Hello(
             cluster_id=self._view.cluster_id,
             from_node=self._view.node,
             from_address=addresses.get(self._view.node, ""),
+            registration_id=registrations.get(self._view.node, ""),
             to_node=self._peer.node,
             session=time.time_ns(),
             feature_level=feature_levels.LEVEL,

@@ -202,9 +202,11 @@ def _format_summary(loaded: ProcessSettings) -> str:
     from mailraft.cluster.process.settings import NodeSettings, ServerSettings, WebSettings
 
     if isinstance(loaded, NodeSettings):
-        return f"node n={loaded.node} listen {loaded.listen_address} data {loaded.data_dir}"
+        identity = loaded.resolve_name() if loaded.join else f"n={loaded.node}"
+        return f"node {identity} listen {loaded.listen_address} data {loaded.data_dir}"
     if isinstance(loaded, ServerSettings):
-        return f"router listen {loaded.listen_address} map {loaded.map_file}"
+        source = f"join {','.join(loaded.join)}" if loaded.join else f"map {loaded.map_file}"
+        return f"router listen {loaded.listen_address} {source}"
     if isinstance(loaded, WebSettings):
         return f"web listen {loaded.listen_address} url {loaded.url}"
     return "gateway"

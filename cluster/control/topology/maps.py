@@ -44,16 +44,19 @@ class ClusterMaps:
         stored_map: cluster_pb2.ClusterMap | None = None,
         moved: Mapping[int, tuple[str, str]] | None = None,
         reach: Mapping[int, str] | None = None,
+        registration_id: str = "",
     ) -> None:
         """Create the holder for the node with the number `node`.
 
         `stored_map` is the copy that was saved in `file`. `moved` maps a node number to an (old,
         new) address pair: the new address is used for as long as the map lists the old one. `reach`
-        overrides the addresses at which only this node connects to others.
+        overrides the addresses at which only this node connects to others. Only a node with the
+        setting `join` has a `registration_id`.
 
         Raises MapFileError if the map does not contain the node.
         """
         self._node, self._file = node, file
+        self._registration_id = registration_id
         self._moved, self._reach = dict(moved or {}), dict(reach or {})
         self._adopted_replica_ids = (
             frozenset(_list_replica_ids(stored_map)) if stored_map is not None else None
@@ -115,6 +118,16 @@ class ClusterMaps:
     def has_saved_copy(self) -> bool:
         """Whether the data directory records which replicas this node has already seen."""
         return self._adopted_replica_ids is not None
+
+    def is_replaced_by(self, node: cluster_pb2.Node) -> bool:
+        """Return whether this node's entry in a map belongs to another volume."""
+        return node.registration_id not in ("", self._get_registration_id(node))
+
+    def _get_registration_id(self, node: cluster_pb2.Node) -> str:
+        # A peer may learn of this node's registration before the node itself does.
+        if node.id == self._node and self._registration_id:
+            return self._registration_id
+        return node.registration_id
 
     def forget_saved_copy(self) -> None:
         """Treat every replica in the map as one that may have existed on this node before."""
@@ -210,6 +223,7 @@ class ClusterMaps:
                 self._reach.get(each.id, each.address),
                 each.zone,
                 each.host,
+                self._get_registration_id(each),
             )
             for each in members
         )

@@ -13,6 +13,7 @@ from pathlib import Path
 
 from cryptography import x509
 
+from mailraft.cluster.control.seeds.volume import NodeVolume
 from mailraft.cluster.control.topology import mapfile, maps
 from mailraft.cluster.control.topology.addresses import is_loopback, split_address
 from mailraft.cluster.errors import ClusterError, SettingsError
@@ -61,9 +62,10 @@ def check(settings: ProcessSettings) -> None:
         traces.load_collector_credentials(settings)
     data_directory = None
     if isinstance(settings, NodeSettings):
-        assert cluster_map is not None
         data_directory = settings.data_dir
-        files.check_data_directory(data_directory, cluster_map.cluster_id, settings.node)
+        cluster_id = "" if cluster_map is None else cluster_map.cluster_id
+        number = settings.node or _read_volume(settings).number
+        files.check_data_directory(data_directory, cluster_id, number)
         if settings.cold_url:
             _check_cold_files(settings)
     if settings.log_key_file is not None:
@@ -160,9 +162,16 @@ def collect_warnings(settings: ProcessSettings) -> list[str]:
                 "passwords or delete accounts): create a certificate with `mailraft certs "
                 "issue gateway --role gateway`"
             )
-    if isinstance(settings, NodeSettings):
+    if isinstance(settings, NodeSettings) and not settings.join:
+        warnings += [
+            f"{name} is ignored, because map_file describes the node"
+            for name in ("node_name", "advertise_address", "zone", "physical_host")
+            if getattr(settings, name)
+        ]
         _, port = split_address(settings.listen_address)
-        nodes = _load_current_map(settings).nodes
+        cluster_map = _load_current_map(settings)
+        assert cluster_map is not None
+        nodes = cluster_map.nodes
         (known_address,) = (each.address for each in nodes if each.id == settings.node)
         if split_address(known_address)[1] != port:
             warnings.append(
@@ -172,15 +181,23 @@ def collect_warnings(settings: ProcessSettings) -> list[str]:
     return warnings
 
 
-def _load_current_map(settings: ServerSettings) -> cluster_pb2.ClusterMap:
-    """Return the cluster map that the process would start with.
+def _read_volume(settings: NodeSettings) -> NodeVolume:
+    with _attribute_errors("data_dir"):
+        return NodeVolume(settings.data_dir, settings.resolve_name())
+
+
+def _load_current_map(settings: ServerSettings) -> cluster_pb2.ClusterMap | None:
+    """Return the cluster map that the process would start with, or None if it must ask its seeds.
 
     A node prefers the copy in its data directory, if there is one.
     """
+    if settings.map_file is None:
+        return _read_volume(settings).map if isinstance(settings, NodeSettings) else None
     with _attribute_errors("map_file"):
         first = mapfile.load(settings.map_file)
     if not isinstance(settings, NodeSettings):
         return first
+    assert settings.node is not None
     with _attribute_errors("data_dir"):
         has_stored_map = file_status.exists(settings.data_dir / maps.FILE_NAME)
     with _attribute_errors("data_dir" if has_stored_map else "node"):

@@ -52,7 +52,7 @@ def check_certificate(
     certificate = chain[0]
     names = [str(each.value) for each in certificate.subject if each.oid == NameOID.COMMON_NAME]
     is_shared = may_be_shared and names == [SHARED_NODE_NAME]
-    if identity.startswith("node-") and names != [identity] and not is_shared:
+    if identity.startswith("node") and names != [identity] and not is_shared:
         subject = ", ".join(names) or "nobody"
         raise SettingsError(
             f"{path} is the certificate of {subject}, but peers expect {identity}",

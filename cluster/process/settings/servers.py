@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import hashlib
+import re
+import socket
 from pathlib import Path
 from typing import Literal, Self
 
 from pydantic import Field, model_validator
 
-from mailraft.cluster.control.topology.addresses import is_loopback
+from mailraft.cluster.control.topology.addresses import is_loopback, split_address
 from mailraft.cluster.process.settings.fields import (
     MIB,
     Address,
@@ -18,6 +21,9 @@ from mailraft.cluster.process.settings.fields import (
 )
 from mailraft.cluster.process.settings.process import ProcessSettings
 from mailraft.objects.s3 import parse_url
+
+_NODE_NAME = re.compile(r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?")
+_LABEL_MAX_CHARS = 63
 
 
 class CallSettings(ProcessSettings):
@@ -62,11 +68,28 @@ class ServerSettings(CallSettings):
 
     listen_address: TcpListenerAddress
     """HOST:PORT on which to serve gRPC."""
-    map_file: Path
+    map_file: Path | None = None
     """The initial cluster map, written by `mailraft config map`.
 
-    All processes use the same file.
+    All processes use the same file. Required unless `join` is set.
     """
+    join: list[Address] = Field(default_factory=list, max_length=64)
+    """The seeds, as a list of HOST:PORT: the nodes through which this process finds its cluster.
+
+    This replaces `map_file` and `node`. `mailraft cluster init` creates a cluster of the seeds.
+    """
+
+    @model_validator(mode="after")
+    def _require_map_or_seeds(self) -> Self:
+        if self.map_file is None and not self.join:
+            raise ValueError(
+                "map_file: is not set (in the file, or as MAILRAFT_MAP_FILE), nor is join"
+            )
+        if self.map_file is not None and self.join:
+            raise ValueError("join: cannot be combined with map_file")
+        if self.insecure and not all(map(is_loopback, self.join)):
+            raise ValueError("join: must have only loopback addresses if insecure is set")
+        return self
 
     @model_validator(mode="after")
     def _require_tls_off_loopback(self) -> Self:
@@ -78,8 +101,23 @@ class ServerSettings(CallSettings):
 class NodeSettings(ServerSettings):
     """The settings of a storage node."""
 
-    node: int = Field(ge=1, lt=2**32)
-    """This node's number in the cluster map."""
+    node: int | None = Field(default=None, ge=1, lt=2**32)
+    """This node's number in `map_file`. With `join`, the cluster assigns the number."""
+    node_name: str = ""
+    """With `join`: the node's unique name. If empty, it is the first label of the host name."""
+    advertise_address: str = ""
+    """With `join`: the stable HOST:PORT at which other processes reach this node.
+
+    `{node_name}` is replaced with the node's name. If empty, the address consists of that name and
+    the port of `listen_address`.
+    """
+    zone: str = ""
+    """With `join`: the node's failure domain. If empty, the node is a zone of its own."""
+    physical_host: str = ""
+    """With `join`: the machine on which the node runs, such as the name of a Kubernetes node.
+
+    A machine receives only one replica of each shard. If empty, the node is a machine of its own.
+    """
     data_dir: Path
     """Directory in which this node stores all its data."""
     peer_address: TcpListenerAddress | None = None
@@ -143,7 +181,8 @@ class NodeSettings(ServerSettings):
     """
     auto_rebalance: bool = False
     """Start a rebalance automatically if this node has no replicas yet, or if it can hold a replica
-    of a shard that has too few. Otherwise, a new node waits for `mailraft rebalance start`.
+    of a shard that has too few. Otherwise, a new node waits for `mailraft rebalance start`. With
+    `join`, the default is true.
     """
     initial_cluster_state: Literal["auto", "new", "existing"] = "auto"
     """What a node with an empty data directory does if no other node responds.
@@ -178,6 +217,66 @@ class NodeSettings(ServerSettings):
     """The region of the bucket in `cold_url`. If empty, it is found as the AWS tools find it."""
     cold_cache_bytes: Size = Field(default=64 * MIB, ge=0)
     """Size of the cache for data that was read from cold storage, in bytes; 0 disables it."""
+
+    def resolve_name(self) -> str:
+        """Return `node_name` or its default."""
+        return self.node_name or socket.gethostname().partition(".")[0].lower()
+
+    def resolve_address(self) -> str:
+        """Return `advertise_address` or its default, with the node's name filled in."""
+        _, port = split_address(self.listen_address)
+        template = self.advertise_address or f"{{node_name}}:{port}"
+        return template.replace("{node_name}", self.resolve_name())
+
+    def resolve_host(self) -> str:
+        """Return `physical_host`, shortened to a distinct name that fits into the cluster map."""
+        if len(self.physical_host) <= _LABEL_MAX_CHARS:
+            return self.physical_host
+        suffix = "-" + hashlib.sha256(self.physical_host.encode()).hexdigest()[:12]
+        return self.physical_host[: _LABEL_MAX_CHARS - len(suffix)] + suffix
+
+    def resolve_auto_rebalance(self) -> bool:
+        """Return `auto_rebalance` or its default, which depends on `join`."""
+        return self.auto_rebalance if "auto_rebalance" in self.model_fields_set else bool(self.join)
+
+    @model_validator(mode="after")
+    def _check_identity(self) -> Self:
+        if not self.join:
+            if self.node is None:
+                raise ValueError("node: is not set (in the file, or as MAILRAFT_NODE)")
+            return self
+        for name in ("node", "reach"):
+            if getattr(self, name):
+                raise ValueError(f"{name}: cannot be combined with join, which assigns the numbers")
+        if self.initial_cluster_state == "new":
+            raise ValueError(
+                "initial_cluster_state: with join, run `mailraft cluster init` instead"
+            )
+        if not (self.insecure or self.shared_node_certificate):
+            raise ValueError(
+                "shared_node_certificate: required with join, which assigns the numbers"
+            )
+        if not _NODE_NAME.fullmatch(self.resolve_name()):
+            raise ValueError(
+                "node_name: must be 1 to 63 characters of a-z, 0-9 and -, "
+                f"not {self.resolve_name()!r}"
+            )
+        if len(self.zone) > _LABEL_MAX_CHARS:
+            raise ValueError(f"zone: must have at most {_LABEL_MAX_CHARS} characters")
+        self._check_advertised_address()
+        return self
+
+    def _check_advertised_address(self) -> None:
+        address = self.resolve_address()
+        try:
+            host, port = split_address(address)
+        except ValueError as error:
+            raise ValueError(f"advertise_address: {error}") from None
+        is_wildcard = not host.strip("0.:")
+        if not port or is_wildcard or not re.fullmatch(r"[\w.:-]{1,253}", host):
+            raise ValueError(f"advertise_address: other processes cannot connect to {address!r}")
+        if self.insecure and not is_loopback(address):
+            raise ValueError("advertise_address: must be a loopback address if insecure is set")
 
     @model_validator(mode="after")
     def _check_cold_storage(self) -> Self:
