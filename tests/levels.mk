@@ -12,7 +12,7 @@ NIGHTLY_SUITES := slow-models slow-cluster cluster faults witness-faults quorum 
 	fetch-responses thread-orders hosted-domains sharing-model acl-dovecot web-pages schemathesis grpc-soak long-links newest-python
 
 # These need containers, a large server, or the source code of another project.
-RELEASE_SUITES := hosts dovecot-round-trip ceph object-lock imaptest acl-james sieve-suite sieve-distributions
+RELEASE_SUITES := hosts image dovecot-round-trip ceph object-lock imaptest acl-james sieve-suite sieve-distributions
 
 # Each slice is a part of a nightly suite that takes about a minute, with fixed seeds; only
 # newest-python takes as long as `make test`. CI runs one of them.

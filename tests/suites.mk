@@ -192,6 +192,10 @@ setup: $(VENV) ## grow, shrink, renew and back up clusters from the bundles of `
 hosts: $(VENV) ## follow docs/mail-server.md and upgrade Debian, in containers (needs root; TRIAL)
 	@$(PYTEST) tests/system/hosts -k "$(TRIAL)" --exitfirst -s -v
 
+.PHONY: image
+image: $(VENV) ## build the container image, and run the README and compose.yaml on its files (needs root)
+	@$(PYTEST) tests/system/image -s -v
+
 .PHONY: rspamd
 rspamd: $(VENV) ## train a private rspamd, and sign and filter mail as in docs/dns.md (needs root)
 	@$(PYTEST) tests/compat/rspamd

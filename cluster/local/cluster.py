@@ -2,6 +2,7 @@
 
     DIR/map.json            the cluster map as of the last start or the last added node
     DIR/certs/              the CA and the certificates, unless the cluster is insecure
+    DIR/client-certs/       with `listen_all`, a copy of only those files that a client needs
     DIR/n1/, n2/, ...       node.toml and data/; a node without data/ is not started
     DIR/router/router.toml, DIR/gateway/gateway.toml, DIR/web/web.toml
     DIR/cold.toml, cold.key the bucket and the key for cold storage, if it is used
@@ -103,6 +104,7 @@ class LocalOptions:
         web_port: The port of the web process; 0 picks a free one, and None starts no web process.
         smtp_relay_settings: The gateway's settings for the TLS and the login of the relay.
         grpc: Start a gateway for the gRPC API even if it serves neither IMAP nor LMTP.
+        listen_all: Let the router listen on all IPv4 addresses. It requires TLS.
     """
 
     nodes: int | None = None
@@ -122,6 +124,7 @@ class LocalOptions:
     web_port: int | None = None
     smtp_relay_settings: Mapping[str, str | bool | Path] = field(default_factory=dict)
     grpc: bool = False
+    listen_all: bool = False
 
     @property
     def has_mail_ports(self) -> bool:
@@ -164,6 +167,11 @@ class LocalCluster:
         TLS.
         """
         return None if self.options.insecure else self.folder / "certs"
+
+    @property
+    def client_certs_folder(self) -> Path:
+        """The directory to copy to a client on another machine. `listen_all` creates it."""
+        return self.folder / "client-certs"
 
     @property
     def logs_folder(self) -> Path:
@@ -251,6 +259,11 @@ class LocalCluster:
             do not match the options.
         """
         require_linux()
+        if self.options.listen_all and self.options.insecure:
+            raise SettingsError(
+                "--listen-all cannot be combined with --insecure",
+                "without client certificates, anyone on the network could read all mail",
+            )
         self.folder.mkdir(mode=0o700, parents=True, exist_ok=True)
         self._take_lock()
         await self._wait_for_orphans()
@@ -263,6 +276,8 @@ class LocalCluster:
         self.router_address = f"{ports.LOOPBACK}:{router_port}"
         if not self.options.insecure:
             authority.ensure(self.folder / "certs", authority.list_required_names(self.nodes))
+        if self.options.listen_all:
+            self._copy_client_certificate()
         self._node_pool = self._create_node_pool()
         for node in filter(self._has_data_directory, self.nodes):
             child = self._nodes[node] = self._make_node(node)
@@ -483,6 +498,12 @@ class LocalCluster:
         """
         return file_status.is_directory(self.data_folder(node))
 
+    def _copy_client_certificate(self) -> None:
+        private_files.make_directory(self.client_certs_folder)
+        for name in ("ca.pem", "client.pem", "client.key"):
+            content = (self.folder / "certs" / name).read_bytes()
+            private_files.replace(self.client_certs_folder / name, content)
+
     def _take_lock(self) -> None:
         lock = os.open(self.folder / "lock", os.O_RDWR | os.O_CREAT, 0o600)
         try:
@@ -650,6 +671,9 @@ class LocalCluster:
         directory = self.folder / "router"
         directory.mkdir(mode=0o700, exist_ok=True)
         values = self._build_process_settings("router", self.router_address)
+        if self.options.listen_all:
+            _, port = split_address(self.router_address)
+            values["listen_address"] = f"0.0.0.0:{port}"
         if self.map.feature_level < feature_levels.LEVEL and self.map.epoch > 1:
             # Only the nodes know whether the upgrade was finalized. With an older epoch, the router
             # and its clients fetch their map instead of keeping this level.

@@ -1,12 +1,13 @@
-# UNTESTED: no container engine runs where mailraft is developed. Three nodes, a router and two
-# gateways run on one machine for evaluation. In production, give each node its own host. First
-# run these commands in this directory:
+# Three nodes, a router, two gateways and the web process run on one machine for evaluation. In
+# production, give each node its own host. docs/containers.md says how far this file is tested.
+# First run these commands in this directory:
 #
 #     mailraft config map map.json --node 1=node-1:7400 --node 2=node-2:7400 --node 3=node-3:7400
 #     mailraft certs init --dir authority --nodes 3
-#     for name in node-1 node-2 node-3 router gateway; do
+#     for name in node-1 node-2 node-3 router gateway web; do
 #         install -D -m 0600 -t certs/$name authority/ca.pem authority/$name.pem authority/$name.key
 #     done
+#     install -m 0600 -t certs/web authority/web.secret
 #     mailraft certs issue grpc --role router --dir authority
 #     install -D -m 0600 -t certs/grpc authority/ca.pem authority/grpc.* authority/gateway.*
 #     sudo install -D -m 0600 -t tls /etc/letsencrypt/live/mail.example.org/*.pem
@@ -25,12 +26,30 @@ x-process: &process
   security_opt: ["no-new-privileges:true"]
   ulimits:
     nofile: 65536
-  # Only `router` and `gateway` publish ports. All processes share a private network.
+  # Only `router`, `gateway` and `web` publish ports. All processes share a private network.
   networks: [cluster]
+  healthcheck:
+    # An engine may pass the host's HTTP proxy into the container, which http.client ignores.
+    test:
+      - CMD
+      - python
+      - -c
+      - |
+        from http.client import HTTPConnection
+
+        connection = HTTPConnection("127.0.0.1:9401", timeout=3)
+        connection.request("GET", "/readyz")
+        response = connection.getresponse()
+        if response.status != 200:
+            raise SystemExit(f"{response.status}: {response.read().decode()}")
+    interval: 10s
+    timeout: 5s
+    start_period: 60s
 
 x-environment: &environment
   MAILRAFT_LISTEN_ADDRESS: 0.0.0.0:7400
   MAILRAFT_METRICS_ADDRESS: 0.0.0.0:9400
+  MAILRAFT_HEALTH_ADDRESS: 127.0.0.1:9401
   MAILRAFT_MAP_FILE: /etc/mailraft/map.json
   MAILRAFT_CERTS_FOLDER: /etc/mailraft/certs
 
@@ -39,32 +58,18 @@ x-node-environment: &node-environment
   MAILRAFT_PEER_ADDRESS: 0.0.0.0:7401
   MAILRAFT_DATA_DIR: /var/lib/mailraft/data
 
-# Off loopback, the metrics port requires a cluster certificate, so the process's own is used.
-x-healthcheck: &healthcheck
-  test:
-    - CMD
-    - python
-    - -c
-    - |
-      import ssl
-      import urllib.request
-      from pathlib import Path
-
-      certs = Path("/etc/mailraft/certs")
-      [key] = certs.glob("*.key")
-      session = ssl.create_default_context(cafile=certs / "ca.pem")
-      session.load_cert_chain(key.with_suffix(".pem"), key)
-      urllib.request.urlopen("https://127.0.0.1:9400/readyz", timeout=3, context=session)
-  interval: 10s
-  timeout: 5s
-  start_period: 60s
+x-frontend-environment: &frontend-environment
+  MAILRAFT_SERVER: node-1:7400,node-2:7400,node-3:7400
+  MAILRAFT_CERTS_FOLDER: /etc/mailraft/certs
+  MAILRAFT_METRICS_ADDRESS: 127.0.0.1:9400
+  MAILRAFT_HEALTH_ADDRESS: 127.0.0.1:9401
 
 services:
   node-1:
     <<: *process
     command: [node]
+    mem_limit: 2g
     environment: { <<: *node-environment, MAILRAFT_NODE: "1" }
-    healthcheck: *healthcheck
     volumes:
       - node-1:/var/lib/mailraft
       - ./map.json:/etc/mailraft/map.json:ro
@@ -72,8 +77,8 @@ services:
   node-2:
     <<: *process
     command: [node]
+    mem_limit: 2g
     environment: { <<: *node-environment, MAILRAFT_NODE: "2" }
-    healthcheck: *healthcheck
     volumes:
       - node-2:/var/lib/mailraft
       - ./map.json:/etc/mailraft/map.json:ro
@@ -81,8 +86,8 @@ services:
   node-3:
     <<: *process
     command: [node]
+    mem_limit: 2g
     environment: { <<: *node-environment, MAILRAFT_NODE: "3" }
-    healthcheck: *healthcheck
     volumes:
       - node-3:/var/lib/mailraft
       - ./map.json:/etc/mailraft/map.json:ro
@@ -90,8 +95,8 @@ services:
   router:
     <<: *process
     command: [router]
+    mem_limit: 1g
     environment: *environment
-    healthcheck: *healthcheck
     ports: ["127.0.0.1:7400:7400"]
     volumes:
       - ./map.json:/etc/mailraft/map.json:ro
@@ -102,26 +107,21 @@ services:
   grpc:
     <<: *process
     command: [gateway]
+    mem_limit: 1g
     environment:
-      MAILRAFT_SERVER: node-1:7400,node-2:7400,node-3:7400
-      MAILRAFT_CERTS_FOLDER: /etc/mailraft/certs
-      MAILRAFT_METRICS_ADDRESS: 127.0.0.1:9400
+      <<: *frontend-environment
       MAILRAFT_GRPC_ADDRESS: 0.0.0.0:7400
       MAILRAFT_GRPC_ADVERTISE_ADDRESS: grpc:7400
       MAILRAFT_GRPC_CERTIFICATE: grpc
-    healthcheck:
-      <<: *healthcheck
-      test: [CMD, python, -c, "import urllib.request as u; u.urlopen('http://127.0.0.1:9400/readyz')"]
     volumes:
       - ./certs/grpc:/etc/mailraft/certs:ro
       - /tmp
   gateway:
     <<: *process
     command: [gateway]
+    mem_limit: 1g
     environment:
-      MAILRAFT_SERVER: node-1:7400,node-2:7400,node-3:7400
-      MAILRAFT_CERTS_FOLDER: /etc/mailraft/certs
-      MAILRAFT_METRICS_ADDRESS: 127.0.0.1:9400
+      <<: *frontend-environment
       MAILRAFT_IMAP_ADDRESS: 0.0.0.0:1143
       MAILRAFT_IMAPS_ADDRESS: 0.0.0.0:1993
       MAILRAFT_POP3_ADDRESS: 0.0.0.0:1110
@@ -129,14 +129,28 @@ services:
       MAILRAFT_LMTP_ADDRESS: 0.0.0.0:2424
       MAILRAFT_TLS_CERTIFICATE: /etc/mailraft/tls/fullchain.pem
       MAILRAFT_TLS_KEY: /etc/mailraft/tls/privkey.pem
-    healthcheck:
-      <<: *healthcheck
-      test: [CMD, python, -c, "import urllib.request as u; u.urlopen('http://127.0.0.1:9400/readyz')"]
     ports: ["127.0.0.1:1110:1110", "127.0.0.1:1143:1143", "127.0.0.1:1993:1993", "127.0.0.1:2424:2424", "127.0.0.1:4190:4190"]
     volumes:
       - ./certs/gateway:/etc/mailraft/certs:ro
       - ./tls:/etc/mailraft/tls:ro
       - /tmp # large incoming messages are buffered here, so it must not be a tmpfs
+  # It starts with `--profile web`. Its URL must have a host name of the certificate in `tls`.
+  web:
+    <<: *process
+    profiles: [web]
+    command: [web]
+    mem_limit: 512m
+    environment:
+      <<: *frontend-environment
+      MAILRAFT_LISTEN_ADDRESS: 0.0.0.0:8400
+      MAILRAFT_PUBLIC_URL: https://mail.example.org:8400
+      MAILRAFT_WEB_KEY_FILE: /etc/mailraft/certs/web.secret
+      MAILRAFT_TLS_CERTIFICATE: /etc/mailraft/tls/fullchain.pem
+      MAILRAFT_TLS_KEY: /etc/mailraft/tls/privkey.pem
+    ports: ["127.0.0.1:8400:8400"]
+    volumes:
+      - ./certs/web:/etc/mailraft/certs:ro
+      - ./tls:/etc/mailraft/tls:ro
 
 networks:
   cluster: {}

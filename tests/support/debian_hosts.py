@@ -16,7 +16,7 @@ import signal
 import subprocess
 import sys
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
@@ -92,7 +92,7 @@ def build_root(release: Release) -> Path:
             packages = f"--include={BASE_PACKAGES}"
             _run("debootstrap", "--variant=minbase", packages, release.codename, root)
             _prepare_offline_use(root, release)
-        _download_wheels(root)
+        download_wheels(root / WHEELS.lstrip("/"), STANDARD_EXTRAS, (DEBIAN_12, DEBIAN_13))
     return root
 
 
@@ -120,12 +120,12 @@ def _download_upgrade(root: Path, old: Release, new: Release) -> None:
     sources.write_text(original)
 
 
-def _download_wheels(root: Path) -> None:
+def download_wheels(wheels: Path, extras: Iterable[str], releases: Iterable[Release]) -> None:
+    """Fill a directory with the locked packages of these extras, unless it already has them."""
     lock = lock_entries.LOCK.read_text()
     pyproject = lock_entries.PYPROJECT.read_text()
-    names = lock_entries.find_required(lock, pyproject, sorted(STANDARD_EXTRAS))
+    names = lock_entries.find_required(lock, pyproject, sorted(extras))
     entries = lock_entries.select_entries(lock, [*names, "setuptools", "wheel"])
-    wheels = root / WHEELS.lstrip("/")
     downloaded = wheels / "downloaded.txt"
     if downloaded.exists() and downloaded.read_text() == entries:
         return
@@ -133,7 +133,7 @@ def _download_wheels(root: Path) -> None:
     wanted = wheels / "wanted.txt"
     wanted.write_text(entries)
     pip = (sys.executable, "-m", "pip", "download", "--no-deps", "--dest", wheels)
-    for release in (DEBIAN_12, DEBIAN_13):
+    for release in releases:
         _run(*pip, "--python-version", release.python, "--requirement", wanted)
     wanted.rename(downloaded)
 
@@ -238,18 +238,15 @@ class Machine:
 
 
 @contextmanager
-def create_machines(
-    bases: Mapping[str, Path], directory: Path, addresses: Mapping[str, str]
-) -> Iterator[dict[str, Machine]]:
-    """Yield a machine for each root in `bases`, connected by a bridge but not yet booted."""
+def create_network(addresses: Mapping[str, str]) -> Iterator[dict[str, str]]:
+    """Yield a network namespace for each name. A bridge connects them only with each other."""
     switch = f"mailraft-{os.getpid()}"
     with ExitStack() as stack:
         _run("ip", "netns", "add", switch)
         stack.callback(_run, "ip", "netns", "delete", switch)
         _run("ip", "-n", switch, "link", "add", "bridge0", "up", "type", "bridge")
-        machines = {}
-        for name, base in bases.items():
-            address = addresses[name]
+        namespaces = {}
+        for name, address in addresses.items():
             namespace = f"{switch}-{name}"
             _run("ip", "netns", "add", namespace)
             stack.callback(_run, "ip", "netns", "delete", namespace)
@@ -259,12 +256,25 @@ def create_machines(
             _run("ip", "-n", namespace, "address", "add", f"{address}/24", "dev", "eth0")
             for interface in ("eth0", "lo"):
                 _run("ip", "-n", namespace, "link", "set", interface, "up")
+            namespaces[name] = namespace
+        yield namespaces
+
+
+@contextmanager
+def create_machines(
+    bases: Mapping[str, Path], directory: Path, addresses: Mapping[str, str]
+) -> Iterator[dict[str, Machine]]:
+    """Yield a machine for each root in `bases`, connected by a bridge but not yet booted."""
+    with ExitStack() as stack:
+        namespaces = stack.enter_context(create_network({name: addresses[name] for name in bases}))
+        machines = {}
+        for name, base in bases.items():
             upper, work, root = (directory / name / each for each in ("upper", "work", "root"))
             for each in (upper, work, root):
                 each.mkdir(mode=0o755, parents=True, exist_ok=True)
             layers = f"lowerdir={base},upperdir={upper},workdir={work}"
             _run("mount", "-t", "overlay", "overlay", "-o", layers, root)
             stack.callback(_run, "umount", root)
-            machines[name] = Machine(name, namespace, root)
+            machines[name] = Machine(name, namespaces[name], root)
             stack.callback(machines[name].kill)
         yield machines

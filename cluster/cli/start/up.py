@@ -115,6 +115,14 @@ def up(
     ] = False,
     log_level: Annotated[LogLevel, typer.Option(help="Log level.")] = LogLevel.INFO,
     output: OutputOption = Output.TABLE,
+    listen_all: Annotated[
+        bool,
+        typer.Option(
+            "--listen-all",
+            help="Let the router listen on all IPv4 addresses, as a container needs. The other "
+            "ports stay on loopback.",
+        ),
+    ] = False,
 ) -> None:
     """Run a local cluster until Ctrl-C.
 
@@ -138,7 +146,8 @@ def up(
             witnesses=witnesses,
             shards=shards,
             port=DEFAULT_PORT if port is None else port,
-            port_needed=bool(port),
+            # A container publishes a fixed port, so a replacement would be unreachable.
+            port_needed=listen_all if port is None else bool(port),
             insecure=insecure,
             log_level=log_level,
             imap_port=imap_port,
@@ -158,6 +167,7 @@ def up(
             cold_key_file=cold_key_file,
             web_port=None if no_web else web_port,
             grpc=True,
+            listen_all=listen_all,
         )
         asyncio.run(_run(folder, options, output))
 
@@ -293,6 +303,7 @@ def _print_banner(
         f"ready after {elapsed_s:.1f} s: {counts}, router at {address}\n"
         f"  data and logs   {directory}\n"
         f'  Python          AsyncClient("{address}", {certs})\n'
+        f"{_describe_remote_access(cluster)}"
         f"  mail clients    IMAP at {cluster.imap_address}, security: {security}\n"
         f"                  POP3 at {cluster.pop3_address}\n"
         "                  log in as alice, with the password that you set with:\n"
@@ -307,6 +318,16 @@ def _print_banner(
         f"                  mailraft mail deliver message.eml --to alice{connection_options}\n"
         f"                  mailraft mail list alice{connection_options}\n"
         "Press Ctrl-C to stop."
+    )
+
+
+def _describe_remote_access(cluster: LocalCluster) -> str:
+    """Return the banner's lines for clients outside this machine or container."""
+    if not cluster.options.listen_all:
+        return ""
+    return (
+        "  from outside    only the router is reachable; copy this directory for `certs`:\n"
+        f"                  {cluster.client_certs_folder}\n"
     )
 
 

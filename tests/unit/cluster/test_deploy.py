@@ -8,21 +8,28 @@ import shlex
 import shutil
 import subprocess
 import sys
-import textwrap
 from pathlib import Path
 
 import pytest
+import yaml
 
 import gen_docs
-from mailraft.cluster.errors import ExitCode
-from mailraft.cluster.ops.certs import authority
+from mailraft.cluster.errors import ExitCode, SettingsError
+from mailraft.cluster.local.cluster import LocalCluster, LocalOptions
 from mailraft.cluster.process import probes
 from mailraft.cluster.process.compose import STOP_MARGIN_S
-from mailraft.cluster.process.settings import GatewaySettings, NodeSettings, RouterSettings, load
-from mailraft.wire.credentials import Credentials
+from mailraft.cluster.process.settings import (
+    GatewaySettings,
+    NodeSettings,
+    RouterSettings,
+    WebSettings,
+    load,
+)
+from mailraft.wire.credentials import Insecure
 from tidy import PACKAGES, ROOT
 
 COMPOSE = (ROOT / "deploy/container/compose.yaml").read_text("utf-8")
+SERVICES = yaml.safe_load(COMPOSE)["services"]
 SYSTEMD = ROOT / "deploy/systemd"
 NODE, ROUTER = SYSTEMD / "mailraft-node@.service", SYSTEMD / "mailraft-router.service"
 GATEWAY = SYSTEMD / "mailraft-gateway.service"
@@ -114,13 +121,10 @@ def test_the_unit_waits_for_a_clean_stop(unit: Path) -> None:
     assert int(service["RestartPreventExitStatus"]) == ExitCode.USAGE
 
 
-def test_the_container_is_marked_as_untested() -> None:
-    """The container files are marked as untested until CI runs them, and no image names a
-    registry.
-    """
+def test_no_image_names_a_registry() -> None:
+    """The container files leave the choice of a registry to the engine."""
     for name in ("Containerfile", "compose.yaml"):
         text = (ROOT / "deploy/container" / name).read_text("utf-8")
-        assert text.startswith("# UNTESTED")
         images = re.findall(r"^(?: *image: |ARG PYTHON_IMAGE=)(.+)$", text, re.MULTILINE)
         assert images
         assert not [image for image in images if "/" in image]
@@ -140,11 +144,12 @@ def test_each_container_has_its_own_key_only(tmp_path: Path) -> None:
     services = re.findall(r"^  ([a-z0-9-]+):\n    <<: \*process$", COMPOSE, re.MULTILINE)
     mounted = re.findall(r"- \./(\S+):/etc/mailraft/certs:ro", COMPOSE)
     assert mounted == [f"certs/{name}" for name in services]
-    assert len(services) == 6
+    assert len(services) == 7
     for name in services:
         files = sorted(each.name for each in (tmp_path / "certs" / name).iterdir())
         as_gateway = ["gateway.key", "gateway.pem"] if name == "grpc" else []
-        assert files == ["ca.pem", *as_gateway, f"{name}.key", f"{name}.pem"]
+        web_key = ["web.secret"] if name == "web" else []
+        assert files == ["ca.pem", *as_gateway, f"{name}.key", f"{name}.pem", *web_key]
     others = re.findall(r"- (\./\S+?):", COMPOSE)
     assert {each for each in others if not each.startswith("./certs/")} == {"./map.json", "./tls"}
 
@@ -155,40 +160,46 @@ def test_the_image_includes_every_package() -> None:
     assert {f"!{directory.split('/')[0]}" for directory in PACKAGES.values()} <= set(included)
 
 
-def test_the_gateway_accepts_its_environment(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The gateway's environment variables in compose.yaml are valid settings."""
-    for name, value in re.findall(r"(MAILRAFT_\w+): (.+)", COMPOSE.partition("  gateway:")[2]):
-        monkeypatch.setenv(name, value)
-    assert load(GatewaySettings, None).imaps_address == "0.0.0.0:1993"
+@pytest.mark.parametrize("name", SERVICES)
+def test_each_service_accepts_its_environment(monkeypatch: pytest.MonkeyPatch, name: str) -> None:
+    """The variables in compose.yaml are valid settings, and open the port of the health check."""
+    service = SERVICES[name]
+    kinds = {
+        "node": NodeSettings,
+        "router": RouterSettings,
+        "gateway": GatewaySettings,
+        "web": WebSettings,
+    }
+    kind = kinds[service["command"][0]]
+    for variable, value in service["environment"].items():
+        assert variable.removeprefix("MAILRAFT_").lower() in kind.model_fields
+        monkeypatch.setenv(variable, value)
+    assert load(kind, None).health_address in service["healthcheck"]["test"][-1]
+    assert "mem_limit" in service
 
 
-def test_the_grpc_gateway_accepts_its_environment(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The gateway with the gRPC listener has valid settings, and publishes no port."""
-    service = COMPOSE.partition("  grpc:\n")[2].partition("  gateway:")[0]
-    for name, value in re.findall(r"(MAILRAFT_\w+): (.+)", service):
-        monkeypatch.setenv(name, value)
-    assert load(GatewaySettings, None).grpc_advertise_address == "grpc:7400"
-    assert "ports:" not in service
+def test_the_grpc_gateway_is_private() -> None:
+    """The gateway with the gRPC listener advertises its own name, and publishes no port."""
+    assert SERVICES["grpc"]["environment"]["MAILRAFT_GRPC_ADVERTISE_ADDRESS"] == "grpc:7400"
+    assert "ports" not in SERVICES["grpc"]
 
 
-@pytest.mark.parametrize("name", ["node-1", "router"])
-async def test_the_health_check_passes(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str
-) -> None:
-    """The container health check uses the process's own certificate and passes only once it is
-    ready.
-    """
-    created = authority.ensure(tmp_path, authority.names_of([1]))
-    for other in created:
-        if other != name:
-            (tmp_path / f"{other}.key").unlink()
-    monkeypatch.setattr(probes, "is_loopback", lambda _: False)
+async def test_listening_on_all_addresses_requires_tls(tmp_path: Path) -> None:
+    """The image's default command refuses --insecure before it creates or starts anything."""
+    cluster = LocalCluster(tmp_path / "cluster", LocalOptions(insecure=True, listen_all=True))
+    with pytest.raises(SettingsError, match="cannot be combined with --insecure"):
+        await cluster.launch()
+    assert not cluster.folder.exists()
+
+
+async def test_the_health_check_passes() -> None:
+    """The container health check passes only once the process is ready."""
     checks = {"serving": "starting"}
-    port = probes.ProbeServer(lambda: checks)
-    await port.start("127.0.0.1:0", Credentials(tmp_path, name))
-    script = textwrap.dedent(COMPOSE.partition("    - |\n")[2].partition("  interval:")[0])
-    assert "/etc/mailraft/certs" in script
-    script = script.replace("/etc/mailraft/certs", str(tmp_path)).replace(":9400", f":{port.port}")
+    port = probes.ProbeServer(lambda: checks, serves_metrics=False)
+    await port.start("127.0.0.1:0", Insecure())
+    script = SERVICES["router"]["healthcheck"]["test"][-1]
+    assert ":9401" in script
+    script = script.replace(":9401", f":{port.port}")
 
     async def status() -> tuple[int | None, bytes]:
         process = await asyncio.create_subprocess_exec(
