@@ -23,7 +23,7 @@ class ClientSettings:
     targets: tuple[str, ...]
     credentials: AnyCredentials
     deadline_s: float
-    direct: bool
+    direct: bool | None
     reads: ReadLevel
     writes: WriteLevel
     zone: str
@@ -37,7 +37,7 @@ class ClientSettings:
         name: str,
         insecure: bool,
         deadline_s: float,
-        direct: bool,
+        direct: bool | None,
         reads: ReadLevel | None = None,
         writes: WriteLevel | None = None,
         zone: str = "",

@@ -74,7 +74,8 @@ class AsyncClient(
         deadline_s: The default time limit of a call in seconds, including all its retries.
         compress: Compress message bodies with Zstandard before sending them.
         direct: Fetch the cluster map from the target and connect to the nodes directly. If False,
-            every request goes through the target, which must be a router.
+            every request goes through the target, which must be a router. With None, requests go
+            through the target only until the client has reached a node.
         session: The session that provides read-your-writes consistency. The default is a new one.
         reads: The default read consistency level, such as {"consistency": Consistency.LOCAL}.
         writes: The default write acknowledgement level, such as {"ack": Ack.ALL}.
@@ -93,7 +94,7 @@ class AsyncClient(
         insecure: bool = False,
         deadline_s: float = 10.0,
         compress: bool = True,
-        direct: bool = True,
+        direct: bool | None = None,
         session: Session | None = None,
         reads: ReadLevel | None = None,
         writes: WriteLevel | None = None,

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import AsyncGenerator, Callable
-from contextlib import aclosing
+from contextlib import aclosing, suppress
 from typing import Any
 
 from mailraft.client.content import Upload
@@ -19,9 +19,11 @@ from mailraft.router.aio import uploads
 from mailraft.router.aio.dispatch import Dispatcher
 from mailraft.router.aio.interrupt import InterruptibleWait
 from mailraft.router.aio.watch import Watches
+from mailraft.router.core import node_probe
 from mailraft.router.core.failures import CLIENT_CLOSED
 from mailraft.router.core.methods import get_method
-from mailraft.v1 import blob_pb2, change_pb2
+from mailraft.router.core.placeholder_map import derive_capabilities
+from mailraft.v1 import blob_pb2, change_pb2, cluster_pb2
 from mailraft.wire import bodies, errors, feature_levels, tracing
 from mailraft.wire.probe import WrongServerError, probe_servers
 
@@ -41,6 +43,10 @@ class Transport:
         self._watches: Watches | None = None
         self._connecting: asyncio.Task[None] | None = None
         self._loop: asyncio.AbstractEventLoop | None = None  # The connections belong to this loop.
+        # After a switch to the nodes, the fallback stays open for its running calls and watches.
+        self._fallback: Dispatcher | None = None
+        self._probing: asyncio.Task[None] | None = None
+        self._capabilities: cluster_pb2.GetCapabilitiesResponse | None = None
         self._closed = False
         self._waiting: dict[InterruptibleWait, float] = {}  # `close` interrupts these waits.
 
@@ -127,8 +133,13 @@ class Transport:
         if self._connecting is not None:
             self._connecting.cancel()
             await asyncio.wait([self._connecting])
-        dispatcher, self.dispatcher = self.dispatcher, None
-        if dispatcher is not None:
+        if self._probing is not None:
+            self._probing.cancel()
+            await asyncio.wait([self._probing])
+        dispatchers = {each for each in (self.dispatcher, self._fallback) if each is not None}
+        self.dispatcher = None
+        self._fallback = None
+        for dispatcher in dispatchers:
             await dispatcher.close()
 
     async def _read_next(self, parts: AsyncGenerator[Any, None]) -> Any:
@@ -171,15 +182,53 @@ class Transport:
         """
         settings, self._loop = self._settings, asyncio.get_running_loop()
         try:
-            self.dispatcher = await Dispatcher.connect(
-                settings.targets,
-                settings.credentials,
-                zone=settings.zone,
-                direct=settings.direct,
-                names_caller=self.names_caller,
-            )
+            if settings.direct is None:
+                self.dispatcher = await self._connect_to_nodes() or await self._fall_back()
+            else:
+                self.dispatcher = await self._create_dispatcher(direct=settings.direct)
         except errors.UnavailableError:
             await asyncio.to_thread(probe_servers, settings.targets, settings.credentials)
             raise
         finally:
             self._connecting = None
+
+    async def _create_dispatcher(self, *, direct: bool) -> Dispatcher:
+        settings = self._settings
+        return await Dispatcher.connect(
+            settings.targets,
+            settings.credentials,
+            zone=settings.zone,
+            direct=direct,
+            names_caller=self.names_caller,
+            capabilities=self._capabilities,
+        )
+
+    async def _connect_to_nodes(self) -> Dispatcher | None:
+        """Return a direct dispatcher, or None if the targets respond but no node does."""
+        dispatcher = await self._create_dispatcher(direct=True)
+        self._capabilities = derive_capabilities(dispatcher.table.topology.map)
+        is_usable = False
+        try:
+            is_usable = await dispatcher.nodes.reaches_node(self._settings.targets)
+        finally:
+            if not is_usable:
+                await dispatcher.close()
+        return dispatcher if is_usable else None
+
+    async def _fall_back(self) -> Dispatcher:
+        """Return a dispatcher that calls the targets, and keep looking for the nodes."""
+        self._fallback = await self._create_dispatcher(direct=False)
+        # A target may be a node under another name, which does not forward the calls of a tunnel.
+        self._fallback.nodes.may_tunnel_batches = False
+        self._probing = asyncio.create_task(self._switch_to_nodes())
+        return self._fallback
+
+    async def _switch_to_nodes(self) -> None:
+        pauses_s = node_probe.generate_pauses_s()
+        direct = None
+        while direct is None:
+            await asyncio.sleep(next(pauses_s))
+            with suppress(errors.MailraftError, OSError):  # Certificates may be being replaced.
+                direct = await self._connect_to_nodes()
+        self.dispatcher = direct
+        self._watches = None

@@ -24,8 +24,7 @@ from mailraft.node.engine.snapshot import SnapshotPack
 from mailraft.node.peers.grpc_stream import PEER_OPTIONS
 from mailraft.v1 import cluster_pb2
 from mailraft.wire import errors
-from mailraft.wire.channels import ChannelCache
-from mailraft.wire.credentials import AnyCredentials
+from mailraft.wire.relay import NodeChannels, NodeCredentials
 from mailraft.wire.slots import SLOTS
 
 # The timeout for reading one shard, which allows for the lowest plausible rate limit.
@@ -136,7 +135,7 @@ class BackupNodeClient:
     def __init__(
         self,
         cluster_map: cluster_pb2.ClusterMap,
-        credentials: AnyCredentials,
+        credentials: NodeCredentials,
         fetch_map: Callable[[], Awaitable[cluster_pb2.ClusterMap]] | None = None,
     ) -> None:
         """Create the client.
@@ -144,7 +143,7 @@ class BackupNodeClient:
         Long-running users pass `fetch_map`, which `refresh_map` calls to follow membership changes.
         """
         self.map, self._fetch_map = cluster_map, fetch_map
-        self._channels = ChannelCache(credentials, PEER_OPTIONS)
+        self._channels = NodeChannels(credentials, PEER_OPTIONS)
         self._unresponsive: set[int] = set()  # The nodes whose last call failed.
         # A node serves only one backup read at a time.
         self.read_locks = defaultdict[int, asyncio.Lock](asyncio.Lock)
@@ -324,7 +323,7 @@ class BackupNodeClient:
         """Return a node's channel. Raises UnavailableError if it has left the map meanwhile."""
         for each in self.map.nodes:
             if each.id == node:
-                return self._channels.get(each.address)
+                return self._channels.get(node, each.address)
         raise errors.UnavailableError(f"node {node} has left the cluster")
 
     def _get_stub(self, node: int) -> Stub:

@@ -78,7 +78,6 @@ class ClusterConnection:
         """Return a client that calls the nodes, or the target if it reaches none of them."""
         from mailraft.client import AsyncClient
         from mailraft.client.calls import CLUSTER_DEFAULT
-        from mailraft.cluster.cli.reachability import are_nodes_hidden
 
         return AsyncClient(
             (self.target, *self.fallbacks),
@@ -86,7 +85,6 @@ class ClusterConnection:
             name=self.name,
             insecure=self.certs is None,
             deadline_s=DEADLINE_S,
-            direct=not are_nodes_hidden(self.target, self.credentials),
             # Each command has a new session, which could miss what the last command wrote.
             reads={"consistency": cast("Consistency", CLUSTER_DEFAULT)},
         )

@@ -6,18 +6,22 @@ from __future__ import annotations
 
 import socket
 import time
+from typing import Any
 
 import grpc
 
 from mailraft.cluster.errors import CertificateError, UnreachableError
-from mailraft.cluster.ops.server_choice import PARALLEL_CONNECTIONS, find_listening_address
+from mailraft.cluster.ops.server_choice import choose_node_credentials
+from mailraft.v1 import cluster_pb2
 from mailraft.wire.credentials import AnyCredentials, open_sync_channel
 from mailraft.wire.errors import FailedPreconditionError
 from mailraft.wire.probe import WrongServerError, probe_server
+from mailraft.wire.relay import NodeCredentials, RelayedCredentials, add_prefix
 
 # How long to retry a connection. This is long enough for a server to restart.
 CONNECT_TIMEOUT_S = 2.0
 RETRY_DELAY_S = 0.1
+_GET_MAP = "/mailraft.v1.ClusterService/GetClusterMap"
 _HINT = "check that a router or node is running at this address"
 
 
@@ -47,26 +51,34 @@ def check(address: str, credentials: AnyCredentials) -> None:
         time.sleep(RETRY_DELAY_S)
 
 
-def are_nodes_hidden(address: str, credentials: AnyCredentials) -> bool:
-    """Return whether a server responds, while this machine cannot connect to its cluster's nodes.
+def find_node_credentials(address: str, credentials: AnyCredentials) -> NodeCredentials:
+    """Return the credentials for calls to the nodes, which pass through the server if they must.
 
-    That is the case behind a port forward or a load balancer.
+    Raises UnreachableError if no node is reachable and the server does not relay calls.
     """
-    from mailraft.v1 import cluster_pb2, cluster_pb2_grpc
-
     with open_sync_channel(address, credentials) as channel:
-        stub = cluster_pb2_grpc.ClusterServiceStub(channel)
+        get_map: Any = channel.unary_unary(_GET_MAP)
         try:
-            response = stub.GetClusterMap(
-                cluster_pb2.GetClusterMapRequest(), timeout=CONNECT_TIMEOUT_S
+            response = cluster_pb2.GetClusterMapResponse.FromString(
+                get_map(b"", timeout=CONNECT_TIMEOUT_S)
             )
         except grpc.RpcError:
-            return False  # The command's own call reports the cause.
-    removed = cluster_pb2.NODE_STATE_REMOVED
-    nodes = [each.address for each in response.map.nodes if each.state != removed]
-    if not nodes or address in nodes:
-        return False
-    return find_listening_address(nodes[:PARALLEL_CONNECTIONS]) is None
+            return credentials  # The command's own call reports the cause.
+        chosen = choose_node_credentials(address, response.map, credentials)
+        if isinstance(chosen, RelayedCredentials) and not _can_relay(channel):
+            raise UnreachableError(
+                f"this command must call the nodes, but only {address} is reachable",
+                "name a router of release 0.7.0 or newer with --server, or run the command on a "
+                "machine that reaches the addresses in `mailraft node list`",
+            )
+    return chosen
+
+
+def _can_relay(channel: grpc.Channel) -> bool:
+    # The call names no node, so a router rejects it at once, even while the nodes are down.
+    relayed: Any = channel.unary_unary(add_prefix(_GET_MAP))
+    call = relayed.future(b"", timeout=CONNECT_TIMEOUT_S)
+    return call.code() is not grpc.StatusCode.UNIMPLEMENTED
 
 
 def _build_unreachable_error(address: str, error: OSError) -> UnreachableError:

@@ -37,7 +37,7 @@ from mailraft.cluster.cli.output import (
     report_errors,
 )
 from mailraft.cluster.cli.quantities import make_duration_parser
-from mailraft.cluster.errors import ClusterError, ExitCode, NotConfirmedError, UnreachableError
+from mailraft.cluster.errors import ClusterError, ExitCode, NotConfirmedError
 from mailraft.common.progress import show_steps
 from mailraft.wire import errors
 
@@ -46,7 +46,7 @@ if TYPE_CHECKING:
     from mailraft.cluster.ops.operator import AdminClient
     from mailraft.cluster.ops.status import ClusterStatus
     from mailraft.v1 import job_pb2
-    from mailraft.wire.credentials import AnyCredentials
+    from mailraft.wire.relay import NodeCredentials
 
 JOB_DEADLINE_S = 3600.0
 
@@ -123,18 +123,13 @@ class CommandSession:
         return self.connection
 
     @cached_property
-    def node_credentials(self) -> AnyCredentials:
-        """The credentials for calls that no router forwards.
+    def node_credentials(self) -> NodeCredentials:
+        """The credentials for calls to particular nodes, directly or through a router.
 
-        Raises UnreachableError if this machine cannot connect to any node.
+        Raises UnreachableError if neither is possible.
         """
         connection = self.checked_connection
-        if reachability.are_nodes_hidden(connection.target, connection.credentials):
-            raise UnreachableError(
-                f"this command must call the nodes, but only {connection.target} is reachable",
-                "run it on a machine that reaches the addresses in `mailraft node list`",
-            )
-        return connection.credentials
+        return reachability.find_node_credentials(connection.target, connection.credentials)
 
     @cached_property
     def client(self) -> AsyncClient:

@@ -13,11 +13,13 @@ from mailraft.cluster.doctor.ports import to_local_address
 from mailraft.cluster.errors import MapFileError
 from mailraft.cluster.ops.nodes import NodePool, NodeResponses, find_leaders
 from mailraft.cluster.ops.operator import AdminClient
+from mailraft.cluster.ops.server_choice import choose_node_credentials
 from mailraft.cluster.process.settings import GatewaySettings, ServerSettings
 from mailraft.cluster.setup.membership import list_members
 from mailraft.v1 import admin_pb2, cluster_pb2
 from mailraft.wire.credentials import AnyCredentials, InsecureAddressError
 from mailraft.wire.errors import MailraftError
+from mailraft.wire.relay import NodeCredentials, RelayedCredentials
 
 DEADLINE_S = 4.0
 _NETWORK_ADVICE = (
@@ -51,8 +53,21 @@ def check_cluster(host: DiagnosedHost) -> Iterator[Finding]:
                 f"the server {address} does not respond: {errors[address]}",
                 f"start that router, or correct the setting `server` in {gateway.file.path}",
             )
-    yield from _check_nodes(cluster_map, asyncio.run(_query_nodes(cluster_map, credentials)))
+    node_credentials: NodeCredentials = credentials
+    if not _needs_nodes(host):
+        node_credentials = choose_node_credentials(server, cluster_map, credentials)
+    caller = "this host"
+    if isinstance(node_credentials, RelayedCredentials):
+        caller = f"the router at {server}"
+    results = asyncio.run(_query_nodes(cluster_map, node_credentials))
+    yield from _check_nodes(cluster_map, results, caller)
     yield from _check_alarms(server, host.find_credentials("auditor", "admin"))
+
+
+def _needs_nodes(host: DiagnosedHost) -> bool:
+    """Return whether a process of this host cannot work through a router alone."""
+    has_listener = any(each.settings.grpc_address for each in host.select(GatewaySettings))
+    return has_listener or bool(host.select(ServerSettings))
 
 
 def list_servers(host: DiagnosedHost) -> list[str]:
@@ -91,21 +106,21 @@ async def _fetch_map(
 
 
 async def _query_nodes(
-    cluster_map: cluster_pb2.ClusterMap, credentials: AnyCredentials
+    cluster_map: cluster_pb2.ClusterMap, credentials: NodeCredentials
 ) -> NodeResponses[cluster_pb2.ClusterMap]:
     async with NodePool(cluster_map, credentials) as pool:
         return await pool.call_all(lambda node: pool.fetch_map(node, DEADLINE_S))
 
 
 def _check_nodes(
-    cluster_map: cluster_pb2.ClusterMap, results: NodeResponses[cluster_pb2.ClusterMap]
+    cluster_map: cluster_pb2.ClusterMap, results: NodeResponses[cluster_pb2.ClusterMap], caller: str
 ) -> Iterator[Finding]:
     for node in cluster_map.nodes:
         if error := results.errors.get(node.id):
-            message = f"this host cannot reach the node at {node.address}: {error}"
+            message = f"{caller} cannot reach the node at {node.address}: {error}"
             yield Finding.failed(node.name, message, _NETWORK_ADVICE)
     if not results.errors:
-        yield Finding.ok("nodes", f"this host reaches all nodes ({len(results.responses)})")
+        yield Finding.ok("nodes", f"{caller} reaches all nodes ({len(results.responses)})")
     leaders, count = find_leaders(results.responses), len(cluster_map.shards)
     if leaderless := sum(shard.id not in leaders for shard in cluster_map.shards):
         yield Finding.failed(

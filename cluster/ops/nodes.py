@@ -11,8 +11,8 @@ import grpc
 
 from mailraft.v1 import cluster_pb2, cluster_pb2_grpc
 from mailraft.wire import errors
-from mailraft.wire.channels import ChannelCache
-from mailraft.wire.credentials import AnyCredentials, Options
+from mailraft.wire.credentials import Options
+from mailraft.wire.relay import NodeChannels, NodeCredentials
 
 QUERY_TIMEOUT_S = 5.0
 MAP_TIMEOUT_S = 2.0
@@ -44,7 +44,7 @@ class NodePool:
     def __init__(
         self,
         cluster_map: cluster_pb2.ClusterMap,
-        credentials: AnyCredentials,
+        credentials: NodeCredentials,
         options: Options = (),
         *,
         router: str = "",
@@ -56,7 +56,7 @@ class NodePool:
         ]
         self.names = {node.id: node.name for node in members}  # Removed nodes are excluded.
         self._addresses = {ROUTER: router} | {node.id: node.address for node in cluster_map.nodes}
-        self._channels = ChannelCache(credentials, options)
+        self._channels = NodeChannels(credentials, options)
 
     async def __aenter__(self) -> Self:
         return self
@@ -68,7 +68,7 @@ class NodePool:
         await self._channels.close()
 
     def channel(self, node: int) -> grpc.aio.Channel:
-        return self._channels.get(self._addresses[node])
+        return self._channels.get(node, self._addresses[node])
 
     async def call_all(
         self,

@@ -17,6 +17,7 @@ from google.protobuf.field_mask_pb2 import FieldMask
 from google.protobuf.message import Message
 
 from mailraft.client.ids import RequestIdGenerator
+from mailraft.cluster.ops import server_choice
 from mailraft.v1 import (
     admin_pb2,
     admin_pb2_grpc,
@@ -65,7 +66,13 @@ class AdminClient:
         self._deadline_s = deadline_s
         self._address, self._channels = address, ChannelCache(credentials)
         self._ids = RequestIdGenerator()
+        self._are_nodes_hidden: bool | None = None
         self.set_fallbacks(fallbacks)
+
+    @property
+    def address(self) -> str:
+        """The address of the server that is currently in use."""
+        return self._address
 
     def set_fallbacks(self, fallbacks: Sequence[str]) -> None:
         """Replace the servers that are tried when the current one becomes unavailable."""
@@ -84,6 +91,15 @@ class AdminClient:
         """Fetch the cluster map, including the known leaders."""
         request = cluster_pb2.GetClusterMapRequest()
         return (await self._call(lambda to: _Cluster(to).GetClusterMap, request)).map
+
+    async def are_nodes_hidden(self) -> bool:
+        """Return whether only the server is reachable, and no node. The result is cached."""
+        if self._are_nodes_hidden is None:
+            cluster_map = await self.map()
+            self._are_nodes_hidden = await asyncio.to_thread(
+                server_choice.are_nodes_hidden, self._address, cluster_map
+            )
+        return self._are_nodes_hidden
 
     async def status(self) -> admin_pb2.GetClusterStatusResponse:
         """Fetch the cluster status as the leader of the meta group sees it."""
@@ -332,6 +348,8 @@ class AdminClient:
         """
         cluster_map = await self.map()
         addresses = {node.id: node.address for node in cluster_map.nodes}
+        if self._address not in addresses.values() and await self.are_nodes_hidden():
+            return self._address
         hinted = None
         if isinstance(failure.detail, error_pb2.NotLeader):
             hinted = addresses.get(failure.detail.leader_node_id)

@@ -23,7 +23,7 @@ from mailraft.internal.v1 import inspect_service_pb2_grpc
 from mailraft.node.admin.inspect import measure_synced_writes_us
 from mailraft.v1 import cluster_pb2
 from mailraft.wire import errors
-from mailraft.wire.credentials import AnyCredentials
+from mailraft.wire.relay import NodeCredentials
 
 # The thresholds, in milliseconds. Every acknowledged write waits for a synced write on a majority
 # of disks and for a round trip between nodes, so higher latencies delay deliveries.
@@ -116,7 +116,7 @@ def check_directory(directory: Path) -> list[PerfFinding]:
 
 
 async def check_nodes(
-    cluster_map: cluster_pb2.ClusterMap, credentials: AnyCredentials
+    cluster_map: cluster_pb2.ClusterMap, credentials: NodeCredentials
 ) -> list[PerfFinding]:
     """Measure each node's disk and its round-trip time to every other node.
 

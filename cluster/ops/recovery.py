@@ -39,7 +39,7 @@ from mailraft.node.engine.files.quarantine import QUARANTINE_DIRECTORY
 from mailraft.node.recovery import parent_copy
 from mailraft.v1 import cluster_pb2
 from mailraft.wire import errors
-from mailraft.wire.credentials import AnyCredentials
+from mailraft.wire.relay import NodeCredentials
 
 FORCE_S_MAX = 20.0
 DROP_S_MAX = 60.0
@@ -476,7 +476,7 @@ class ForcedRecovery:
 
 @asynccontextmanager
 async def open_recovery(
-    operator: AdminClient, credentials: AnyCredentials
+    operator: AdminClient, credentials: NodeCredentials
 ) -> AsyncIterator[ForcedRecovery]:
     """Open a ForcedRecovery for the nodes in the cluster map that `operator` returns."""
     async with NodePool(await operator.map(), credentials) as nodes:

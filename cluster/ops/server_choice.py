@@ -9,9 +9,11 @@ from concurrent.futures import ThreadPoolExecutor, as_completed
 from contextlib import suppress
 
 from mailraft.cluster.control.topology.addresses import split_address
+from mailraft.v1 import cluster_pb2
 from mailraft.wire.credentials import AnyCredentials
 from mailraft.wire.errors import MailraftError
 from mailraft.wire.probe import probe_server
+from mailraft.wire.relay import NodeCredentials, RelayedCredentials
 
 CONNECT_TIMEOUT_S = 2.0
 HEAD_START_S = 0.3
@@ -37,6 +39,27 @@ def find_responding_address(addresses: list[str], credentials: AnyCredentials) -
         return True
 
     return _find_address(addresses, responds) or find_listening_address(addresses)
+
+
+def are_nodes_hidden(server: str, cluster_map: cluster_pb2.ClusterMap) -> bool:
+    """Return whether this machine can connect to no node of the map that a server has sent.
+
+    That is the case behind a port forward or a load balancer.
+    """
+    removed = cluster_pb2.NODE_STATE_REMOVED
+    nodes = [each.address for each in cluster_map.nodes if each.state != removed]
+    if not nodes or server in nodes:
+        return False
+    return find_listening_address(nodes[:PARALLEL_CONNECTIONS]) is None
+
+
+def choose_node_credentials(
+    server: str, cluster_map: cluster_pb2.ClusterMap, credentials: AnyCredentials
+) -> NodeCredentials:
+    """Return the credentials for calls to the nodes, which `server` relays if they are hidden."""
+    if are_nodes_hidden(server, cluster_map):
+        return RelayedCredentials(server, credentials)
+    return credentials
 
 
 def _find_address(addresses: list[str], passes: Callable[[str], bool]) -> str | None:

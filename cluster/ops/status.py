@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import dataclasses
 from collections import Counter
 from collections.abc import Mapping, Sequence
@@ -10,6 +11,7 @@ from functools import cached_property
 from mailraft.cluster.errors import ClusterError, ExitCode
 from mailraft.cluster.ops.nodes import NodePool, find_leaders
 from mailraft.cluster.ops.operator import AdminClient
+from mailraft.cluster.ops.server_choice import choose_node_credentials
 from mailraft.node.common.interfaces import META_GROUP
 from mailraft.v1 import admin_pb2, cluster_pb2
 from mailraft.wire import errors
@@ -111,7 +113,10 @@ async def fetch_cluster_status(
             return ClusterStatus(await operator.status())
         except (errors.UnavailableError, errors.TimedOutError) as error:
             cluster_map, reason = await operator.map(), error.message
-    async with NodePool(cluster_map, credentials) as nodes:
+    node_credentials = await asyncio.to_thread(
+        choose_node_credentials, operator.address, cluster_map, credentials
+    )
+    async with NodePool(cluster_map, node_credentials) as nodes:
         return ClusterStatus(_assemble_status(cluster_map, await nodes.fetch_maps(), reason))
 
 

@@ -413,7 +413,7 @@ class BatchQueues:
             _compute_remaining_s(end_s),
             self._nodes.make_metadata(),
             request.ByteSize(),
-            frequent=True,
+            frequent=self._nodes.may_tunnel_batches,
         )
         assert isinstance(response, delivery_pb2.DeliverMessagesResponse)
         for result in response.results[:1]:
@@ -439,7 +439,7 @@ class BatchQueues:
                     _compute_remaining_s(end_s),
                     metadata,
                     only.size_bytes,
-                    frequent=True,
+                    frequent=self._nodes.may_tunnel_batches,
                 )
             ]
         request = batch_pb2.ExecuteRequest()
@@ -455,7 +455,7 @@ class BatchQueues:
             _compute_remaining_s(end_s),
             metadata,
             request.ByteSize(),
-            frequent=True,
+            frequent=self._nodes.may_tunnel_batches,
         )
         assert isinstance(response, batch_pb2.ExecuteResponse)
         return [_unpack_result(result) for result in response.results[:]]

@@ -127,10 +127,12 @@ class Dispatcher:
         zone: str = "",
         direct: bool = True,
         names_caller: bool = False,
+        capabilities: cluster_pb2.GetCapabilitiesResponse | None = None,
     ) -> Dispatcher:
         """Return a dispatcher that uses the cluster map of the first node or router that responds.
 
         If `direct` is False, the addresses are routers, and every request is sent through them.
+        They are asked for their capabilities unless those are given.
         """
         pool = ConnectionPool(
             credentials, metadata=access.FORWARDED_METADATA if names_caller else ()
@@ -146,7 +148,8 @@ class Dispatcher:
                     seeds=addresses,
                     names_caller=names_caller,
                 )
-            capabilities = await run_query(pool, CapabilitiesQuery(addresses))
+            if capabilities is None:
+                capabilities = await run_query(pool, CapabilitiesQuery(addresses))
             placeholder_map = make_placeholder_map(addresses, capabilities)
 
             async def refresh() -> cluster_pb2.ClusterMap:

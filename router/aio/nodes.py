@@ -11,6 +11,7 @@ from google.protobuf.message import Message
 
 from mailraft.router.aio.interrupt import InterruptibleWait
 from mailraft.router.aio.pool import ConnectionPool, Metadata
+from mailraft.router.core import node_probe
 from mailraft.router.core.balancer import Balancer
 from mailraft.router.core.call import LEADER_SILENT_S
 from mailraft.router.core.leader_probe import PROBE_PAUSE_FIRST_S, PROBE_TIMEOUT_S, LeaderProbe
@@ -60,6 +61,7 @@ class AsyncClusterView:
         self._waiting: dict[_LeaderKey, dict[InterruptibleWait, float]] = {}
         self._monitors: dict[_LeaderKey, asyncio.TimerHandle | asyncio.Task[None]] = {}
         self.closed = False
+        self.may_tunnel_batches = True
 
     def make_metadata(self) -> Metadata:
         """Return the gRPC metadata for every call to a node, which is the epoch of the cluster
@@ -79,6 +81,33 @@ class AsyncClusterView:
         if tasks:
             await asyncio.wait(tasks)
         await self.pool.close()
+
+    async def reaches_node(self, targets: Sequence[str]) -> bool:
+        """Return whether a node responds at its address in the map that the targets have sent."""
+        probe = node_probe.NodeProbe(self.table.topology, targets)
+        if not probe.is_needed:
+            return True
+
+        async def ask(address: str) -> bool:
+            node = self.pool.get_connection(address)
+            try:
+                response = await node.unary(GET_MAP, probe.request, node_probe.TIMEOUT_S, ())
+            except errors.MailraftError:
+                return False
+            return probe.is_from_node(response)
+
+        tasks = [asyncio.create_task(ask(address)) for address in probe.addresses]
+        try:
+            pending = set(tasks)
+            while pending:
+                done, pending = await asyncio.wait(pending, return_when=asyncio.FIRST_COMPLETED)
+                if any(task.result() for task in done):
+                    return True
+            return False
+        finally:
+            for task in tasks:
+                task.cancel()
+            await asyncio.gather(*tasks, return_exceptions=True)
 
     # ---- the cluster map -------------------------------------------------------------------------
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import math
+import queue
 import threading
 import time
 from collections.abc import Sequence
@@ -12,6 +14,7 @@ from weakref import WeakValueDictionary
 
 import grpc
 
+from mailraft.router.core import node_probe
 from mailraft.router.core.attempts import ReplicaTarget
 from mailraft.router.core.balancer import Balancer
 from mailraft.router.core.call import AttemptPlan, RoutedCall
@@ -33,8 +36,11 @@ from mailraft.router.core.table import ClusterTopology, WrongClusterError
 from mailraft.v1 import cluster_pb2
 from mailraft.wire import credentials as wire_credentials
 from mailraft.wire import errors, tracing
+from mailraft.wire.channels import CALLS_END_S
 from mailraft.wire.metadata import EPOCH_KEY
 from mailraft.wire.probe import probe_servers
+
+CERTIFICATE_CHECK_INTERVAL_S = 1.0
 
 Result = TypeVar("Result")
 
@@ -61,6 +67,10 @@ class BlockingClusterView:
         self._refresh_lock = threading.Lock()
         self._channels: dict[tuple[str, bool], grpc.Channel] = {}
         self._callables: dict[tuple[str, str], Any] = {}
+        self._file_version = credentials.file_version()
+        self._certificates_checked_s = -math.inf
+        # These channels have an earlier certificate. The value is the time at which to close one.
+        self._retired: dict[grpc.Channel, float] = {}
         self._balancer: Balancer | None = None
         self._map_refresh: MapRefresh | None = None
         # The key is a shard and its leader's address. A probe lives while a call waits for it.
@@ -129,15 +139,39 @@ class BlockingClusterView:
         finally:
             self._refresh_lock.release()
 
+    def reaches_node(self) -> bool:
+        """Return whether a node responds at its address in the map that the targets send.
+
+        No other call may be running. Raises MailraftError if no target responds.
+        """
+        if self._balancer is not None:
+            self._install(self._run_query(MapQuery(self._targets)))
+        probe = node_probe.NodeProbe(self.balancer.table.topology, self._targets)
+        if not probe.is_needed:
+            return True
+        finished: queue.Queue[Any] = queue.Queue()
+        futures = [
+            self._start_unary(address, GET_MAP, probe.request, node_probe.TIMEOUT_S)
+            for address in probe.addresses
+        ]
+        try:
+            for future in futures:
+                future.add_done_callback(finished.put)
+            for _ in futures:
+                with suppress(grpc.RpcError, grpc.FutureCancelledError):
+                    # No timeout is needed, because each call has a deadline.
+                    if probe.is_from_node(finished.get().result()):
+                        return True
+        finally:
+            for future in futures:
+                future.cancel()
+        self._close_channels()  # They would try to connect twice a second.
+        return False
+
     def close(self) -> None:
         """Cancel all calls and close all connections."""
-        with self._lock:
-            self._closed = True
-            channels = list(self._channels.values())
-            self._channels.clear()
-            self._callables.clear()
-        for channel in channels:
-            channel.close()
+        self._closed = True
+        self._close_channels()
 
     # ---- waiting for a response ------------------------------------------------------------------
 
@@ -252,7 +286,36 @@ class BlockingClusterView:
 
     # ---- channels and the cluster map ------------------------------------------------------------
 
+    def _close_channels(self) -> None:
+        with self._lock:
+            channels = [*self._channels.values(), *self._retired]
+            self._channels.clear()
+            self._retired.clear()
+            self._callables.clear()
+        for channel in channels:
+            channel.close()
+
+    def _reload_certificates(self) -> None:
+        """Use new channels if the certificates have changed. Running calls keep the old ones."""
+        now_s = time.monotonic()
+        if now_s < self._certificates_checked_s + CERTIFICATE_CHECK_INTERVAL_S:
+            return
+        with self._lock:
+            self._certificates_checked_s = now_s
+            file_version = self._credentials.file_version()
+            if file_version and file_version != self._file_version:
+                self._file_version = file_version
+                self._retired.update(dict.fromkeys(self._channels.values(), now_s + CALLS_END_S))
+                self._channels.clear()
+                self._callables.clear()
+            expired = [channel for channel, end_s in self._retired.items() if end_s <= now_s]
+            for channel in expired:
+                del self._retired[channel]
+        for channel in expired:
+            channel.close()
+
     def _get_callable(self, address: str, method: ApiMethod) -> Any:
+        self._reload_certificates()
         with self._lock:
             if self._closed:
                 raise errors.FailedPreconditionError(CLIENT_CLOSED)
@@ -288,7 +351,8 @@ class BlockingClusterView:
         try:
             if self._direct:
                 return self._run_query(MapQuery(self._targets))
-            self.capabilities = self._run_query(CapabilitiesQuery(self._targets))
+            if self.capabilities is None:
+                self.capabilities = self._run_query(CapabilitiesQuery(self._targets))
             return make_placeholder_map(self._targets, self.capabilities)
         except errors.UnavailableError:
             probe_servers(self._targets, self._credentials)

@@ -36,3 +36,13 @@ def make_placeholder_map(
         if capabilities is not None
         else None,
     )
+
+
+def derive_capabilities(cluster_map: cluster_pb2.ClusterMap) -> cluster_pb2.GetCapabilitiesResponse:
+    """Return the capabilities that a client behind routers needs, from the real map.
+
+    Unlike GetCapabilities, this works while the routers reach no node.
+    """
+    return cluster_pb2.GetCapabilitiesResponse(
+        feature_level=cluster_map.feature_level, default_ack=cluster_map.policy.default_ack
+    )

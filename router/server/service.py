@@ -22,6 +22,7 @@ from mailraft.router.aio.pool import ConnectionPool
 from mailraft.router.core.methods import SERVICES
 from mailraft.router.server.gateway_calls import GatewayForwarder, ServeGatewayCall
 from mailraft.router.server.handlers import make_handlers
+from mailraft.router.server.node_calls import RESPONSE_MAX_BYTES, NodeRelay
 from mailraft.router.server.readiness import NodeContact
 from mailraft.v1 import cluster_pb2
 from mailraft.wire import credentials as wire_credentials
@@ -57,8 +58,10 @@ class RouterServer:
         gateways: GatewayForwarder | None = None,
         *,
         is_started: bool = True,
+        relay: NodeRelay | None = None,
     ) -> None:
         self._gateways = gateways
+        self._relay = relay
         self._is_started = is_started
         self.port = port
         self.dispatcher = dispatcher
@@ -108,6 +111,8 @@ class RouterServer:
         await self._server.stop(grace_s)
         if self._gateways is not None:
             await self._gateways.close()
+        if self._relay is not None:
+            await self._relay.close()
         await self.dispatcher.close()
 
 
@@ -171,7 +176,14 @@ async def serve(
         (calls.on_stream_start,),
         admission=AdmissionControl(calls_max, STREAMS_MAX),
     )
-    server = create_server(wire_credentials.build_server_options(connections_max), interceptor)
+    send_limit = ("grpc.max_send_message_length", RESPONSE_MAX_BYTES)
+    options = wire_credentials.build_server_options(connections_max, (send_limit,))
+    server = create_server(options, interceptor)
+    relay = None
+    # A gateway does not relay, because a node's certificate cannot act for an operator.
+    if serve_gateway_call is None:
+        relay = NodeRelay(dispatcher.nodes, credentials)
+        server.add_generic_rpc_handlers(relay.make_handlers())
     stopping = asyncio.Event()
     servicer = await add_health_service(server, SERVICES)
     gateways = GatewayForwarder(dispatcher.nodes, credentials)
@@ -182,5 +194,5 @@ async def serve(
     if not seeds:
         await server.start()
     return RouterServer(
-        server, port, dispatcher, servicer, stopping, gateways, is_started=not seeds
+        server, port, dispatcher, servicer, stopping, gateways, is_started=not seeds, relay=relay
     )

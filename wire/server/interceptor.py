@@ -21,7 +21,7 @@ import grpc
 from google.protobuf.message import DecodeError
 
 from mailraft.v1 import batch_pb2, delivery_pb2, rights_pb2
-from mailraft.wire import errors, metadata, tracing
+from mailraft.wire import errors, metadata, relay, tracing
 from mailraft.wire.server import access, large_requests, tunnel
 from mailraft.wire.server.access import AuditEntry, Principal, Role
 from mailraft.wire.server.account_scope import filter_request
@@ -97,7 +97,9 @@ class Interceptor(_Interceptor):
             handler = await continuation(handler_call_details)
             if handler is None:
                 return None  # The server has no such method.
-            method = self._methods[path] = _InterceptedMethod(self, path, handler)
+            # A relayed call has the access rules and the audit entry of the method itself.
+            method = _InterceptedMethod(self, relay.remove_prefix(path), handler)
+            self._methods[path] = method
         return method.handler
 
     async def serve_tunneled(self, call: tunnel.TunneledCall, handler: Handler) -> bytes:

@@ -171,9 +171,7 @@ async def stream(
         return
     backup_store = await asyncio.to_thread(open_backup_store, store, key_file, create=True)
     fetch_map = session.operator.map
-    async with BackupNodeClient(
-        await fetch_map(), session.connection.credentials, fetch_map
-    ) as nodes:
+    async with BackupNodeClient(await fetch_map(), session.node_credentials, fetch_map) as nodes:
 
         def print_backup(manifest: BackupManifest, reason: str) -> None:
             line = f"{_format_summary(manifest)}: {reason}"
@@ -262,7 +260,7 @@ async def clear_alarms(session: CommandSession, dry_run: DryRunOption = False) -
     cluster_map = await session.operator.map()
     members = [each for each in cluster_map.nodes if each.state != cluster_pb2.NODE_STATE_REMOVED]
     if not dry_run:
-        async with BackupNodeClient(cluster_map, session.connection.credentials) as nodes:
+        async with BackupNodeClient(cluster_map, session.node_credentials) as nodes:
             reached = await nodes.record_status(backup_status_pb2.BackupStatus())
         if missed := [each.name for each in members if each.id not in reached]:
             raise errors.UnavailableError(

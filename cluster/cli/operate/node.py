@@ -471,7 +471,8 @@ async def decommission(
     before = cluster.node(node)
     # --server may name this node, which exits before it can report that the job has succeeded.
     others = [each.node for each in cluster.nodes if each.node.id != before.node.id]
-    session.operator.set_fallbacks([each.address for each in others])
+    if not await session.operator.are_nodes_hidden():
+        session.operator.set_fallbacks([each.address for each in others])
     spec = job_pb2.JobSpec(decommission=job_pb2.DecommissionSpec(node_id=before.node.id))
     job = await session.start_or_join_job(
         session.operator.decommission(before.node.id, validate=dry_run), spec

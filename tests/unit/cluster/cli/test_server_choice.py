@@ -134,14 +134,11 @@ async def test_a_scrub_gives_up_on_a_hung_node(
     assert (result.state, result.done) == ("does not answer", False)
 
 
-def test_only_a_router_is_reachable(cluster: ScriptedCluster) -> None:
-    """Calls for mail go through the router, and a command that needs the nodes says so."""
+def test_only_an_old_router_is_reachable(cluster: ScriptedCluster) -> None:
+    """A command that needs the nodes says so if the only reachable server does not relay calls."""
     router = cluster.follower.address
     del cluster.map.nodes[:2]
-    connection = resolve_connection(router, None, True, "client")
-    assert connection.client()._settings.direct
     cluster.map.nodes[0].address = f"{ports.LOOPBACK}:{ports.choose(1)[0]}"
-    assert not connection.client()._settings.direct
     result = CliRunner().invoke(app, ["hot", "--server", router, "--insecure"])
     assert result.exit_code == ExitCode.UNAVAILABLE
     assert f"must call the nodes, but only {router} is reachable" in result.stderr
