@@ -82,6 +82,8 @@ def list_servers(host: DiagnosedHost) -> list[str]:
 def _list_mapped_nodes(host: DiagnosedHost) -> list[str]:
     """Return the addresses of the nodes in the map file of a node or router of this host."""
     for process in host.select(ServerSettings):
+        if process.settings.map_file is None:
+            return list(process.settings.join)
         with suppress(MapFileError):  # The check of the settings reports it.
             return [each.address for each in list_members(mapfile.load(process.settings.map_file))]
     return []

@@ -10,12 +10,14 @@ from mailraft.cluster.cli import describe
 from mailraft.cluster.cli.observe import site_tables
 from mailraft.cluster.cli.output import Output, OutputOption, print_result
 from mailraft.cluster.cli.session import CommandSession, admin_command
+from mailraft.cluster.cli.start.cluster_init import init_cluster
 from mailraft.cluster.errors import ExitCode
 from mailraft.cluster.ops.status import ClusterStatus, fetch_cluster_status
 
 cluster = typer.Typer(
-    help="Inspect the cluster: status.", no_args_is_help=True, rich_markup_mode=None
+    help="Create or inspect the cluster: init, status.", no_args_is_help=True, rich_markup_mode=None
 )
+cluster.command("init")(init_cluster)
 alarm = typer.Typer(help="Alarms: list.", no_args_is_help=True, rich_markup_mode=None)
 
 
