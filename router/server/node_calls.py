@@ -102,13 +102,17 @@ class NodeRelay:
     async def _find_channel(self, node: int) -> grpc.aio.Channel:
         if node not in self._nodes.table.topology.nodes:
             await self._nodes.refresh()  # The caller may have a newer map, from another router.
+        known = self._nodes.table.topology.nodes
+        if node not in known:
+            # After UNAVAILABLE, a forced recovery would abandon a node that may be running.
+            raise errors.FailedPreconditionError(f"the router's cluster map has no node {node}")
         addresses = {
             each.id: each.address
-            for each in self._nodes.table.topology.nodes.values()
+            for each in known.values()
             if each.state != cluster_pb2.NODE_STATE_REMOVED
         }
         if node not in addresses:
-            raise errors.UnavailableError(f"the router's cluster map has no node {node}")
+            raise errors.UnavailableError(f"node {node} has left the cluster")
         await self._channels.retain(addresses.values())
         return self._channels.get(addresses[node])
 

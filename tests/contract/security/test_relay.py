@@ -57,7 +57,7 @@ async def test_only_the_named_node_responds(tmp_path: Path) -> None:
             metadata = [(relay.NODE_KEY, each) for each in values]
             assert (await call(ports, "admin", HOT_NAMED, *metadata)).startswith("INVALID_ARGUMENT")
         status = await call(ports, "admin", HOT_NAMED, (relay.NODE_KEY, "2"))
-        assert status.startswith("UNAVAILABLE")
+        assert status.startswith("FAILED_PRECONDITION")
         assert "has no node 2" in status
         assert (await call(ports, "admin", HOT_NAMED, NODE_1, at="node")).startswith(
             "UNIMPLEMENTED"
