@@ -16,7 +16,7 @@ PAIRS ?= 10000
 IN_PROCESS_TESTS := tests/unit tests/contract tests/sim tests/golden
 LONG_CLUSTER_TESTS := $(foreach subject,\
 	backup contract debug_bundle growing large_messages leaders load readers_mutants \
-	rotation splitting web_operations witness_operations,\
+	rotation seeds splitting web_operations witness_operations,\
 	tests/system/cluster/test_$(subject).py)
 CLUSTER_TESTS := $(filter-out $(LONG_CLUSTER_TESTS),$(wildcard tests/system/cluster/test_*.py))
 SMOKE_TESTS := \

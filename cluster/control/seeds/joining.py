@@ -56,11 +56,9 @@ def prepare_registration(
     member = find_member(cluster_map, own.name)
     if member is None:
         return meta_pb2.RegisterNode(node=own)
-    if member.registration_id == own.registration_id:
-        return None
     if not volume.has_store:
         _refuse_if_only_voter(member, cluster_map)
-    if not member.registration_id:
+    if member.registration_id in ("", own.registration_id):
         return None
     stored = find_node(volume.map, volume.number) if volume.map is not None else None
     is_replaced = stored is not None and stored.registration_id != member.registration_id

@@ -77,6 +77,7 @@ ARGUMENTS = {
     "kick": "alice",
     "setup": "site --host mx1=127.0.0.1 --domain old.test --tls-certificate /missing/fullchain.pem",
     "doctor": "--only delivery --only settings",
+    "cluster init": "",
     "node add": "n4 127.0.0.1:1 --write-config n4",
     "node drain": "n3",
     "node set-weight": "n3 2",
@@ -125,7 +126,7 @@ ARGUMENTS = {
 # These commands are not possible on an idle cluster of three nodes, and their dry runs say so.
 REJECTED = {
     *("queue delete", "node decommission", "node remove", "shard move", "job cancel"),
-    *("restore cluster", "node promote", "cold enable"),
+    *("restore cluster", "node promote", "cold enable", "cluster init"),
 }
 
 
