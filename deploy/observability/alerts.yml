@@ -126,6 +126,15 @@ groups:
         annotations:
           summary: "the event loop of {{ $labels.instance }} lags by {{ $value | humanizeDuration }}"
 
+      - alert: MailraftMemoryShort
+        expr: >-
+          sum without (kind) (rate(mailraft_memory_rejections_total[5m])) > 0
+          or process_resident_memory_bytes / (mailraft_memory_budget_bytes > 0) > 0.85
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} is at the limit of its memory budget"
+
       - alert: MailraftQueueLong
         expr: max by (shard, instance) (mailraft_shard_commands_waiting) > 4096
         for: 15s

@@ -342,3 +342,20 @@ tests:
       - eval_time: 2m
         alertname: MailraftProcessDown
         exp_alerts: []
+
+  - name: one process refuses work, one is nearly full, and one without a budget is large
+    interval: 1m
+    input_series:
+      - {series: 'mailraft_memory_rejections_total{kind="uploads", instance="n1"}', values: "0+5x15"}
+      - {series: 'mailraft_memory_budget_bytes{instance="n2"}', values: "1000x15"}
+      - {series: 'process_resident_memory_bytes{instance="n2"}', values: "900x15"}
+      - {series: 'mailraft_memory_budget_bytes{instance="n3"}', values: "0x15"}
+      - {series: 'process_resident_memory_bytes{instance="n3"}', values: "900x15"}
+    alert_rule_test:
+      - eval_time: 14m
+        alertname: MailraftMemoryShort
+        exp_alerts:
+          - exp_labels: {instance: n1, severity: warning}
+            exp_annotations: {summary: "n1 is at the limit of its memory budget"}
+          - exp_labels: {instance: n2, severity: warning}
+            exp_annotations: {summary: "n2 is at the limit of its memory budget"}

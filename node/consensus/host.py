@@ -82,6 +82,8 @@ class RaftHost:
         self._rng = Random(seed)
         self._first_heartbeat = Random(seed).getrandbits(52)
         self._groups: dict[GroupId, RaftGroup] = {}
+        # The groups that are added later divide this much memory among their cached entries.
+        self.log_cache_max_bytes: int | None = None
         self._peers = PeerStates()
         self._sessions: dict[NodeNumber, int] = {}
         self._sequence = self._durable = 0
@@ -109,8 +111,18 @@ class RaftHost:
         environment.enter(now, self._rng)
         added = RaftGroup(group, stored, reader, self._settings, self._peers)
         self._groups[group] = added
+        self._divide_log_cache()
         self._peers.recheck_leader(group, added.raft.term, 0)
         self._touch(added)
+
+    def _divide_log_cache(self) -> None:
+        if self.log_cache_max_bytes is not None:
+            for each in self._groups.values():
+                each.journal.tail_share_bytes = self.log_cache_max_bytes // len(self._groups)
+
+    def measure_log_cache(self) -> int:
+        """Return the bytes of the log entries that all groups have cached in memory."""
+        return sum(each.journal.tail_bytes for each in self._groups.values())
 
     def hasten_first_election(self, now: float, child: GroupId, parent: GroupId) -> None:
         """Let the parent's leader campaign first for a replica that has just been forked."""

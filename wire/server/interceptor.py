@@ -22,7 +22,7 @@ from google.protobuf.message import DecodeError
 
 from mailraft.v1 import batch_pb2, delivery_pb2, rights_pb2
 from mailraft.wire import errors, metadata, relay, tracing
-from mailraft.wire.server import access, large_requests, tunnel
+from mailraft.wire.server import access, call_memory, large_requests, tunnel
 from mailraft.wire.server.access import AuditEntry, Principal, Role
 from mailraft.wire.server.account_scope import filter_request
 from mailraft.wire.server.call_stats import (
@@ -143,6 +143,7 @@ class _InterceptedMethod:
         self._streaming = handler.request_streaming or handler.response_streaming
         self._is_upload = handler.request_streaming and not handler.response_streaming
         self._content_path = large_requests.CONTENT_PATHS.get(path)
+        self._cost = call_memory.find_cost(path, streaming=self._streaming)
         self._operator_only = access.TABLE.get(path) == access.OPERATOR_ONLY
         # Admission control does not apply to calls between nodes, health checks and reflection.
         self._admission = server.admission if path.startswith(_API) else None
@@ -241,6 +242,7 @@ class _InterceptedMethod:
             bytes_max = None if from_node else REQUEST_MAX_BYTES
             open_call = callers.open(usage, self._admission, streaming=self._streaming)
             if self._client_streaming:
+                await self._reserve_for_stream(context, open_call)
                 if self._operator_only:
                     self._record(None, caller, context)
                 return (
@@ -250,6 +252,9 @@ class _InterceptedMethod:
                 )
             raw = await self._receive(context, open_call, usage, bytes_max)
             open_call.request_bytes = len(raw)
+            # A larger request has reserved its memory before it was read.
+            if self._cost is not None and len(raw) <= REQUEST_MAX_BYTES:
+                self._cost.reserve(open_call, context, len(raw))
             callers.take(usage, "bytes", len(raw))
             request = self._parse(raw)
             if self._operator_only:
@@ -277,6 +282,16 @@ class _InterceptedMethod:
                 open_call.close()
             raise
         return open_call, request, merge_denials
+
+    async def _reserve_for_stream(self, context: Any, open_call: OpenCall) -> None:
+        """Reserve all memory of a client stream at its start, so that it is not refused halfway."""
+        if self._cost is None:
+            return
+        try:
+            self._cost.reserve(open_call, context, 0)
+        except errors.OverloadedError:
+            await drain(read_raw_requests(context))
+            raise
 
     async def _receive(
         self, context: Any, open_call: OpenCall, usage: CallerUsage | None, bytes_max: int | None
