@@ -12,7 +12,7 @@ NIGHTLY_SUITES := slow-models slow-cluster cluster faults witness-faults quorum 
 	fetch-responses thread-orders hosted-domains sharing-model acl-dovecot web-pages schemathesis grpc-soak long-links newest-python
 
 # These need containers, a large server, or the source code of another project.
-RELEASE_SUITES := hosts image dovecot-round-trip ceph object-lock imaptest acl-james sieve-suite sieve-distributions
+RELEASE_SUITES := hosts image kubernetes dovecot-round-trip ceph object-lock imaptest acl-james sieve-suite sieve-distributions
 
 # Each slice is a part of a nightly suite that takes about a minute, with fixed seeds; only
 # newest-python takes as long as `make test`. CI runs one of them.
@@ -59,7 +59,7 @@ test-slice: $(VENV) ## run the short part of the nightly tests that the commit c
 	@$(MAKE) $(subst $(comma), ,$(word $(SLICE_NUMBER),$(SLICES)))
 
 .PHONY: test-release
-test-release: $(VENV) ## run all three levels before a release, resumably (IMAPTEST, JAMES, PIGEONHOLE, CHECKOUTS)
+test-release: $(VENV) ## run all three levels before a release, resumably (IMAPTEST, JAMES, PIGEONHOLE, CHECKOUTS, KUBERNETES_BIN)
 	@sh tools/run_release_suites.sh $(COMMIT_SUITES) \
 		$(foreach suite,$(NIGHTLY_SUITES),$(suite),$(NIGHTLY_VARIABLES)) $(RELEASE_SUITES)
 

@@ -196,6 +196,11 @@ hosts: $(VENV) ## follow docs/mail-server.md and upgrade Debian, in containers (
 image: $(VENV) ## build the container image, and run the README and compose.yaml on its files (needs root)
 	@$(PYTEST) tests/system/image -s -v
 
+.PHONY: kubernetes
+kubernetes: $(VENV) ## install, scale and upgrade the Helm chart under deliveries (needs root; KUBERNETES_BIN, TRIAL)
+	@[ -n "$${KUBERNETES_BIN:-}" ] || { echo "usage: make kubernetes KUBERNETES_BIN=directory (docs/kubernetes.md)" >&2; exit 2; }
+	@PYTEST_ADDOPTS=-s $(PYTEST) tests/system/kubernetes -k "$(TRIAL)"
+
 .PHONY: rspamd
 rspamd: $(VENV) ## train a private rspamd, and sign and filter mail as in docs/dns.md (needs root)
 	@$(PYTEST) tests/compat/rspamd

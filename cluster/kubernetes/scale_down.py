@@ -1,0 +1,93 @@
+"""Decommissions the nodes whose pods Helm is about to remove.
+
+The task compares the values with the live objects, so it also covers a rollback and the removal of
+a zone. If it fails, Helm changes nothing.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Collection, Sequence
+
+from mailraft.cluster.errors import ClusterError, SettingsError
+from mailraft.cluster.kubernetes.api import KubernetesApi, is_terminating, list_pod_names
+from mailraft.cluster.kubernetes.release import HelmRelease
+from mailraft.cluster.ops.operator import AdminClient
+from mailraft.v1 import cluster_pb2, job_pb2
+
+CLAIMS = "persistentvolumeclaims"
+CLAIM_PREFIX = "data-"
+
+_log = logging.getLogger(__name__)
+
+
+async def decommission_surplus_nodes(
+    api: KubernetesApi, admin: AdminClient, release: HelmRelease
+) -> None:
+    """Move all replicas off the nodes that the values no longer have, and delete their volumes.
+
+    The cluster is called only if there are such nodes, so that an upgrade can repair an outage.
+    """
+    stateful_sets = api.select("statefulsets", release.node_labels)
+    claims = {
+        name.removeprefix(CLAIM_PREFIX): claim
+        for name, claim in api.select(CLAIMS, release.node_labels).items()
+        if not is_terminating(claim)
+    }
+    if not stateful_sets:
+        _check_retained_volumes(claims, release)
+        return
+    current = {name for each in stateful_sets.values() for name in list_pod_names(each)}
+    surplus = current - set(release.nodes)
+    if not surplus:
+        return
+    # The map is read again after each round, because a surplus pod may have joined meanwhile.
+    while True:
+        nodes = (await admin.newest_map()).nodes
+        members = [each for each in nodes if each.state != cluster_pb2.NODE_STATE_REMOVED]
+        leaving = [each for each in members if each.name in surplus]
+        if not leaving:
+            break
+        await _check_remaining(admin, len(members) - len(leaving))
+        await _decommission(admin, leaving, release.timeout_s)
+    removed = surplus & {each.name for each in nodes}
+    for name in sorted(surplus & claims.keys()):
+        # The volume of a removed node would keep a later pod of this name from joining. A volume
+        # that the cluster has never known is kept, because its contents are unknown.
+        if name in removed or claims[name]["status"]["phase"] == "Pending":
+            api.delete(CLAIMS, claims[name])
+            _log.info("deleted the volume claim of %s", name)
+
+
+def _check_retained_volumes(owners: Collection[str], release: HelmRelease) -> None:
+    """Refuse an installation that would start only a part of an earlier cluster."""
+    if omitted := sorted(set(owners) - set(release.nodes)):
+        raise SettingsError(
+            f"the values omit nodes that have a retained volume: {', '.join(omitted)}",
+            "install with the previous node.replicas and zones, and scale down afterwards",
+        )
+
+
+async def _check_remaining(admin: AdminClient, remaining: int) -> None:
+    needed = (await admin.settings()).replicas_per_shard
+    if remaining < needed:
+        raise SettingsError(
+            f"only {remaining} of the current nodes would remain, "
+            f"but each shard needs {needed} replicas",
+            "keep more nodes, or add the new ones in a separate upgrade first",
+        )
+
+
+async def _decommission(
+    admin: AdminClient, nodes: Sequence[cluster_pb2.Node], timeout_s: float
+) -> None:
+    running = {each.spec.decommission.node_id: each for each in await admin.jobs(open_only=True)}
+    # All jobs start at once, so that no replica moves to a node that leaves next.
+    jobs = [running.get(node.id) or await admin.decommission(node.id) for node in nodes]
+    for node, job in zip(nodes, jobs, strict=True):
+        _log.info("waiting for job %s, which decommissions %s", job.id, node.name)
+        finished = await admin.wait_for_job(job.id, deadline_s=timeout_s)
+        if finished.state != job_pb2.JOB_STATE_SUCCEEDED:
+            raise ClusterError(
+                f"{node.name} was not decommissioned", f"see: mailraft job show {job.id}"
+            )

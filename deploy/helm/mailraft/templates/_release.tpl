@@ -1,0 +1,108 @@
+{{/* The prefix of all names. Volumes and node addresses depend on it, so it must never change. */}}
+{{- define "mailraft.name" -}}
+{{- $name := .Release.Name -}}
+{{- if not (contains "mailraft" $name) }}{{ $name = printf "%s-mailraft" $name }}{{ end -}}
+{{- if not (regexMatch "^[a-z][a-z0-9-]{0,39}$" $name) -}}
+{{- fail (printf "the name %s must start with a letter and have at most 40 of a-z, 0-9 and -" $name) -}}
+{{- end -}}
+{{- $name -}}
+{{- end }}
+
+{{/* The labels of the release, and optionally of a component and a zone. Selectors use them too. */}}
+{{- define "mailraft.labels" -}}
+app.kubernetes.io/name: mailraft
+app.kubernetes.io/instance: {{ .root.Release.Name | quote }}
+{{- with .component }}
+app.kubernetes.io/component: {{ . }}
+{{- end }}
+{{- with .zone }}
+mailraft/zone: {{ quote . }}
+{{- end }}
+{{- end }}
+
+{{/* The name of an object. It takes root, component, and optionally zone and suffix. */}}
+{{- define "mailraft.objectName" -}}
+{{ list (include "mailraft.name" .root) .component .zone .suffix | compact | join "-" }}
+{{- end }}
+
+{{- define "mailraft.metadata" -}}
+name: {{ include "mailraft.objectName" . }}
+namespace: {{ .root.Release.Namespace | quote }}
+labels: {{- include "mailraft.labels" . | nindent 2 }}
+{{- end }}
+
+{{/* The zones as JSON. A release without zones has one with an empty name. */}}
+{{- define "mailraft.zones" -}}
+{{ .Values.zones | default (list (dict "name" "" "nodes" .Values.node.replicas)) | toJson }}
+{{- end }}
+
+{{/* The names of all node pods as JSON, by ordinal, so that the first ones are in different zones. */}}
+{{- define "mailraft.nodes" -}}
+{{- $zones := include "mailraft.zones" . | fromJsonArray -}}
+{{- $largest := 0 -}}
+{{- range $zones }}{{ $largest = max $largest .nodes }}{{ end -}}
+{{- $names := list -}}
+{{- range $ordinal := until (int $largest) -}}
+  {{- range $zones -}}
+    {{- $set := include "mailraft.objectName" (dict "root" $ "component" "node" "zone" .name) -}}
+    {{- if gt (len $set) 52 -}}
+      {{- fail (printf "the name %s exceeds 52 characters: shorten the release name" $set) -}}
+    {{- end -}}
+    {{- if lt $ordinal (int .nodes) }}{{ $names = append $names (printf "%s-%d" $set $ordinal) }}{{ end -}}
+  {{- end -}}
+{{- end -}}
+{{- if ne (len $names) (len (uniq $names)) }}{{ fail "zones: a zone is listed twice" }}{{ end -}}
+{{- toJson $names -}}
+{{- end }}
+
+{{- define "mailraft.nodeDomain" -}}
+{{ include "mailraft.name" . }}-node.{{ .Release.Namespace }}.svc.{{ .Values.clusterDomain }}
+{{- end }}
+
+{{/* The addresses of the first three nodes. Adding further nodes therefore restarts no pod. */}}
+{{- define "mailraft.seeds" -}}
+{{- $addresses := list -}}
+{{- range include "mailraft.nodes" . | fromJsonArray | chunk 3 | first -}}
+  {{- $addresses = append $addresses (printf "%s.%s:7400" . (include "mailraft.nodeDomain" $)) -}}
+{{- end -}}
+{{- join "," $addresses -}}
+{{- end }}
+
+{{/* The certificates by the name of their Secret, for the certificate Job or for cert-manager. */}}
+{{- define "mailraft.certificates" -}}
+{{- $name := include "mailraft.name" . -}}
+{{- $service := printf "%s-router.%s.svc" $name .Release.Namespace -}}
+{{- $hosts := list "mailraft" (printf "%s-router" $name) $service (printf "%s.%s" $service .Values.clusterDomain) -}}
+{{ $name }}-node: {name: node, role: node, hosts: [mailraft]}
+{{ $name }}-router: {name: router, role: router, hosts: {{ concat $hosts .Values.certificates.routerHosts | toJson }}}
+{{ $name }}-gateway: {name: gateway, role: gateway, hosts: [mailraft-gateway]}
+{{ $name }}-admin: {name: admin, role: operator, permissions: [all]}
+{{- if .Values.web.enabled }}
+{{ $name }}-web: {name: web, role: web, hosts: [mailraft-web]}
+{{- end }}
+{{- if .Values.backup.enabled }}
+{{ $name }}-backup: {name: backup, role: backup}
+{{- end }}
+{{ $name }}-auditor: {name: auditor, role: auditor}
+{{- range $client, $limits := .Values.certificates.clients }}
+{{ $name }}-client-{{ $client }}: {{ merge (dict "name" $client "role" "service") $limits | toJson }}
+{{- end }}
+{{- end }}
+
+{{/* The description that cluster/kubernetes/release.py reads. */}}
+{{- define "mailraft.release" -}}
+{{- $name := include "mailraft.name" . -}}
+labels: {{- include "mailraft.labels" (dict "root" .) | nindent 2 }}
+nodes: {{ include "mailraft.nodes" . }}
+seeds: {{ include "mailraft.seeds" . | splitList "," | toJson }}
+certs_folder: /etc/mailraft/certs
+timeout_s: {{ int .Values.jobs.timeoutSeconds }}
+key_secrets: [{{ $name }}-log-key, {{ $name }}-web-key]
+authority_secret: {{ $name }}-ca
+certificate_days: {{ .Values.certificates.days }}
+{{- if .Values.certificates.certManager.enabled }}
+certificates: {}
+{{- else }}
+certificates: {{- include "mailraft.certificates" . | nindent 2 }}
+{{- end }}
+{{- end }}

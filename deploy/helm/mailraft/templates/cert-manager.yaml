@@ -1,0 +1,64 @@
+{{- if .Values.certificates.certManager.enabled }}
+{{- $name := include "mailraft.name" . }}
+{{- $issuer := .Values.certificates.certManager.issuerRef }}
+{{- if not $issuer }}
+{{- $issuer = dict "name" (printf "%s-issuer" $name) }}
+---
+apiVersion: cert-manager.io/v1
+kind: Issuer
+metadata: {{- include "mailraft.metadata" (dict "root" . "suffix" "self-signed") | nindent 2 }}
+spec:
+  selfSigned: {}
+---
+apiVersion: cert-manager.io/v1
+kind: Certificate
+metadata: {{- include "mailraft.metadata" (dict "root" . "suffix" "issuer") | nindent 2 }}
+spec:
+  isCA: true
+  commonName: mailraft authority
+  secretName: {{ $name }}-issuer
+  duration: 87600h
+  {{- /* With a new key, the renewed certificates and the older ones would reject each other. */}}
+  privateKey: {algorithm: ECDSA, size: 256, rotationPolicy: Never}
+  issuerRef: {name: {{ $name }}-self-signed}
+---
+apiVersion: cert-manager.io/v1
+kind: Issuer
+metadata: {{- include "mailraft.metadata" (dict "root" . "suffix" "issuer") | nindent 2 }}
+spec:
+  ca: {secretName: {{ $name }}-issuer}
+{{- end }}
+{{- range $secret, $request := include "mailraft.certificates" . | fromYaml }}
+{{- $isLimited := or .domains (and .permissions (not (has "all" .permissions))) }}
+---
+apiVersion: cert-manager.io/v1
+kind: Certificate
+metadata:
+  name: {{ $secret }}
+  namespace: {{ $.Release.Namespace | quote }}
+  labels: {{- include "mailraft.labels" (dict "root" $) | nindent 4 }}
+spec:
+  secretName: {{ $secret }}
+  commonName: {{ quote .name }}
+  subject:
+    organizationalUnits: [{{ if $isLimited }}limited-service{{ else }}{{ .role }}{{ end }}]
+  {{- if .hosts }}
+  dnsNames: {{ toJson .hosts }}
+  usages: [digital signature, client auth, server auth]
+  {{- else }}
+  usages: [digital signature, client auth]
+  {{- end }}
+  {{- if .permissions }}
+  uris:
+    {{- range .permissions }}
+    - mailraft:permissions/{{ . }}
+    {{- end }}
+    {{- range .domains }}
+    - mailraft:domains/{{ . }}
+    {{- end }}
+  {{- end }}
+  duration: {{ mul $.Values.certificates.days 24 }}h
+  privateKey: {algorithm: ECDSA, size: 256, encoding: PKCS8, rotationPolicy: Always}
+  issuerRef: {{ toJson $issuer }}
+{{- end }}
+{{- end }}

@@ -1,0 +1,115 @@
+"""Tests when the tasks of the chart may delete the pod or the volume of a node."""
+
+from unittest.mock import AsyncMock
+
+import pytest
+from tests.unit.cluster.kubernetes.objects import RELEASE, MemoryApi
+
+from mailraft.cluster.errors import ClusterError
+from mailraft.cluster.kubernetes import rolling_update
+from mailraft.cluster.kubernetes.scale_down import CLAIMS, decommission_surplus_nodes
+from mailraft.cluster.ops.operator import AdminClient
+from mailraft.v1 import admin_pb2, cluster_pb2, job_pb2
+
+
+def _mock_cluster(count):
+    nodes = [{"id": ordinal + 1, "name": f"node-{ordinal}"} for ordinal in range(count)]
+    cluster_map = cluster_pb2.ClusterMap(nodes=nodes)
+    admin = AsyncMock(AdminClient)
+    admin.map.return_value = cluster_map
+    admin.newest_map.return_value = cluster_map
+    admin.settings.return_value = admin_pb2.Settings(replicas_per_shard=3)
+    admin.jobs.return_value = []
+    return admin, cluster_map
+
+
+def _create_claims(phases):
+    api = MemoryApi()
+    api.add_stateful_set(len(phases))
+    for ordinal, phase in enumerate(phases):
+        api.create(
+            CLAIMS, {"metadata": {"name": f"data-node-{ordinal}"}, "status": {"phase": phase}}
+        )
+    return api
+
+
+async def test_an_upgrade_needs_no_running_cluster():
+    """Without surplus nodes, the cluster is not called."""
+    admin, _ = _mock_cluster(3)
+    await decommission_surplus_nodes(_create_claims(["Bound"] * 3), admin, RELEASE)
+    assert admin.mock_calls == []
+
+
+async def test_only_volumes_without_mail_are_deleted():
+    """A removed node and an unbound claim lose their claims, but an unknown volume is kept."""
+    api = _create_claims(["Bound"] * 5 + ["Pending"])
+    admin, cluster_map = _mock_cluster(4)
+    cluster_map.nodes[3].state = cluster_pb2.NODE_STATE_REMOVED
+    await decommission_surplus_nodes(api, admin, RELEASE)
+    assert list(api.objects[CLAIMS]) == [f"data-node-{ordinal}" for ordinal in (0, 1, 2, 4)]
+
+
+async def test_a_cancelled_decommission_keeps_the_volume():
+    """A repeated upgrade joins the running job, and an earlier node of the name proves nothing."""
+    api = _create_claims(["Bound"] * 4)
+    admin, cluster_map = _mock_cluster(4)
+    cluster_map.nodes.add(id=9, name="node-3", state=cluster_pb2.NODE_STATE_REMOVED)
+    admin.jobs.return_value = [job_pb2.Job(id="j1", spec={"decommission": {"node_id": 4}})]
+    admin.wait_for_job.return_value = job_pb2.Job(state=job_pb2.JOB_STATE_CANCELLED)
+    with pytest.raises(ClusterError, match="node-3 was not decommissioned"):
+        await decommission_surplus_nodes(api, admin, RELEASE)
+    admin.decommission.assert_not_called()
+    assert len(api.objects[CLAIMS]) == 4
+
+
+async def _replace_next(monkeypatch, pods, is_safe, **status):
+    """Run one step for pods such as "old-ready new-crashed", and describe its outcome."""
+    api = MemoryApi()
+    api.add_stateful_set(3).update(status)
+    for ordinal, pod in enumerate(pods.split()):
+        revision, state = pod.split("-")
+        metadata = {"name": f"node-{ordinal}", "labels": {"controller-revision-hash": revision}}
+        pod_status = {
+            "conditions": [{"type": "Ready", "status": str(state == "ready")}],
+            "containerStatuses": [{"state": {"waiting" if state == "crashed" else "running": {}}}],
+        }
+        api.create("pods", {"metadata": metadata, "status": pod_status})
+    obstacles = [] if is_safe else [{"shard": 1, "cause": "a replica is behind"}]
+    verdict = admin_pb2.CheckSafeToStopResponse(safe=is_safe, obstacles=obstacles)
+    monkeypatch.setattr(rolling_update, "request_stop_check", AsyncMock(return_value=verdict))
+    admin, _ = _mock_cluster(3)
+    try:
+        name = await rolling_update.replace_next_pod(api, admin, RELEASE)
+    except ClusterError as error:
+        assert len(api.objects["pods"]) == len(pods.split())
+        return error.message
+    if name is None:
+        return "complete"
+    assert name not in api.objects["pods"]
+    return f"evicted {name}" if api.evicted else f"deleted {name}"
+
+
+@pytest.mark.parametrize(
+    ("pods", "is_safe", "outcome"),
+    [
+        ("old-ready old-ready old-ready", True, "evicted node-2"),
+        ("old-ready old-ready old-ready", False, "s1: a replica is behind"),
+        ("old-ready old-ready", True, "not ready: node-2"),
+        ("new-crashed old-ready old-ready", True, "not ready: node-0"),
+        ("old-unready old-crashed old-ready", False, "deleted node-1"),
+        ("old-unready new-crashed old-ready", False, "node-0 cannot be stopped"),
+        ("old-unready old-unready old-unready", False, "deleted node-0"),
+        ("new-ready new-ready new-ready", True, "complete"),
+    ],
+)
+async def test_a_rolling_update_keeps_the_quorum(monkeypatch, pods, is_safe, outcome):
+    """A working pod is stopped only if that is safe, and a broken one can still be repaired."""
+    assert outcome in await _replace_next(monkeypatch, pods, is_safe)
+
+
+async def test_a_rolling_update_waits_for_the_controller(monkeypatch):
+    """A stale status does not count as success, and restarts keep their distance."""
+    stale = await _replace_next(monkeypatch, "new-ready " * 3, True, observedGeneration=1)
+    assert "has not yet seen" in stale
+    early = await _replace_next(monkeypatch, "old-ready " * 3, True, availableReplicas=2)
+    assert "minReadySeconds" in early
