@@ -43,8 +43,8 @@ from mailraft.node.mailstore.transaction import CommandContext, Transaction
 from mailraft.v1 import error_pb2
 
 # After this many commands of an entry have fallen back to Python, the native core is not called
-# again for that entry, because each call examines all remaining commands.
-FALLBACK_COMMANDS_MAX = 4
+# again for that entry, because each call decodes all rows of the entry.
+FALLBACK_COMMANDS_MAX = 16
 
 _CommandHandler = Callable[[CommandContext, Any], command_pb2.Reply]
 
@@ -71,7 +71,8 @@ class MailStateMachine:
         """
         if entry.kind is not EntryKind.COMMAND:
             return ApplyResult(())
-        native_result = native_run.run(view, entry) if self._native else None
+        native = native_run.NativeRun(view, entry)
+        native_result = native.start() if self._native else None
         if native_result is not None and native_result.whole:
             return ApplyResult(native_run.to_rows(native_result), tuple(native_result.replies[:]))
         batch = command_pb2.CommandBatch.FromString(entry.payload)
@@ -86,13 +87,14 @@ class MailStateMachine:
             native_result, replies = None, _run_with_splits_last(txn, entry.index, commands)
         while native_result is not None:
             rows = native_run.to_rows(native_result)
-            txn.put_all(rows.put | dict.fromkeys(rows.deleted))
+            txn.put_all(rows.put)
+            txn.put_all(dict.fromkeys(rows.deleted))
             replies += native_result.replies
             fallbacks += 1
             if len(replies) + 1 >= len(commands) or fallbacks == FALLBACK_COMMANDS_MAX:
                 break
             replies.append(_run_command(txn, entry.index, commands[len(replies)]))
-            native_result = native_run.run(txn, entry, len(replies))
+            native_result = native.resume(txn, len(replies))
         replies += [_run_command(txn, entry.index, command) for command in commands[len(replies) :]]
         # Reparsing replaces the metadata of messages, but leaves their MODSEQs unchanged.
         return ApplyResult(

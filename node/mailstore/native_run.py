@@ -8,6 +8,7 @@ from mailraft.node.engine import keys
 from mailraft.node.mailstore.accounts.account_change import account_key_prefix
 from mailraft.node.mailstore.errors import MailstoreError
 from mailraft.node.mailstore.splits import ownership
+from mailraft.node.mailstore.transaction import Transaction
 from mailraft.node.native.library import core
 
 # Deliveries need two calls to the native core: one to request rows and one for the result. A change
@@ -17,15 +18,40 @@ _SLOT_BYTES = keys.U16.size
 _NO_SLOT = bytes(_SLOT_BYTES)
 
 
-def run(view: View, entry: Entry, first: int = 0) -> NativeApplied | None:
-    """Run a log entry's commands in the native core, starting with the command at `first`.
+class NativeRun:
+    """The native core's work on one log entry, which keeps its rows while Python runs a command.
 
-    The native core stops at the first command that needs the Python implementation. The result
-    contains the rows to write; nothing is written here. Returns None if the native core cannot be
-    used.
+    The native core stops at the first command that needs the Python implementation. A result
+    contains the rows to write; nothing is written here. None means that it cannot be used.
     """
-    rows = NativeRows()
-    rows.index, rows.first = entry.index, first
+
+    __slots__ = ("_entry", "_rows", "_supplied_writes", "_view")
+
+    def __init__(self, view: View, entry: Entry) -> None:
+        self._view = view
+        self._entry = entry
+        self._rows = NativeRows()
+        self._rows.index = entry.index
+        self._supplied_writes: dict[bytes, bytes | None] = {}
+
+    def start(self) -> NativeApplied | None:
+        return _apply(self._view, self._entry, self._rows)
+
+    def resume(self, txn: Transaction, first: int) -> NativeApplied | None:
+        """Continue with the command at `first`. `txn` holds the writes of all earlier commands."""
+        if txn.has_deleted_ranges:
+            return None  # They may cover rows that have already been supplied.
+        writes = txn.collect_writes(known=self._supplied_writes)
+        self._supplied_writes.update(writes)
+        self._rows.first = first
+        self._rows.keys.extend(list(writes))
+        self._rows.values.extend([value or b"" for value in writes.values()])
+        # The core also requests supplied rows, if it did not know their account's hash slot.
+        return _apply(txn, self._entry, self._rows)
+
+
+def _apply(view: View, entry: Entry, rows: NativeRows) -> NativeApplied | None:
+    """Call the native core, and add the rows that it requests to `rows`, until it has a result."""
     for _ in range(CALLS_MAX):
         result = core.apply(entry.payload, rows)
         if result is None:

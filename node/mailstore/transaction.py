@@ -65,7 +65,9 @@ class Transaction:
         return value if value is None or type(value) is bytes else _serialize(value)
 
     def get_many(self, row_keys: Sequence[bytes]) -> list[bytes | None]:
-        return [self.get(key) for key in row_keys]
+        if self._ranges or any(map(self.has_written, row_keys)):
+            return [self.get(key) for key in row_keys]
+        return self._view.get_many(row_keys)
 
     def read(self, key: bytes, kind: type[M]) -> M | None:
         """Return the record stored under `key`, or None. It is shared and must not be modified."""
@@ -75,6 +77,18 @@ class Transaction:
     def has_written(self, key: bytes) -> bool:
         """Return whether this transaction has written or deleted `key`."""
         return key in self._writes or key in self._committed
+
+    @property
+    def has_deleted_ranges(self) -> bool:
+        return bool(self._ranges)
+
+    def collect_writes(self, known: Mapping[bytes, bytes | None]) -> dict[bytes, bytes | None]:
+        """Return the committed writes that may differ from `known`. None marks a deleted key."""
+        return {
+            key: value if type(value) is bytes else _serialize(value)
+            for key, value in self._committed.items()
+            if known.get(key, _MISSING) is not value
+        }
 
     def scan(
         self, start: bytes, end: bytes, *, reverse: bool = False

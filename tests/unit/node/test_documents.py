@@ -152,7 +152,7 @@ def test_documents_do_not_keep_deliveries_from_the_native_core() -> None:
     store.propose(Proposal(command))
     before = store.view.pin()
     store.run(d.Deliver(MAIL, (d.CallRecipient("alice"),)))
-    result = native_run.run(before, store.entries[-1])
+    result = native_run.NativeRun(before, store.entries[-1]).start()
     if result is None:
         pytest.skip("the native core is not built")
     assert result.whole

@@ -15,7 +15,7 @@
 
 class Transaction {
  public:
-  explicit Transaction(const NativeRows& input) : continues_entry_(input.first) {
+  explicit Transaction(const NativeRows& input) {
     rows_.reserve(4 * input.keys.size());
     for (size_t at = 0; at < input.keys.size(); at++)
       rows_[input.keys[at]].value = input.values.at(at);
@@ -60,10 +60,9 @@ class Transaction {
 
   bool is_wanted(Bytes key) const { return rows_.at(key).wanted; }
 
-  // Like get(), for a row that no earlier log entry can have written.
-  Bytes get_new(Bytes key) {
-    return continues_entry_ || rows_.count(key) ? get(key) : Bytes();
-  }
+  // Like get(), for a row that no earlier log entry can have written. The caller supplies all rows
+  // that earlier commands of this entry have written.
+  Bytes get_new(Bytes key) { return rows_.count(key) ? get(key) : Bytes(); }
 
   template <class Record>
   Record read_existing(Bytes key) {
@@ -144,5 +143,5 @@ class Transaction {
   std::pmr::unordered_map<Bytes, Row> rows_{&memory_};
   std::pmr::unordered_map<Bytes, Bytes> prefixes_{&memory_};
   NativeApplied result_{};
-  bool continues_entry_, is_dry_run_ = false;
+  bool is_dry_run_ = false;
 };

@@ -45,7 +45,9 @@ class NativeRows(_message.Message):
 
     @_builtins.property
     def keys(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
-        """The keys of the rows that the native core requested."""
+        """The keys of the rows that the native core requested, and of all rows that the commands before
+        `first` have written. If a key is repeated, its last value counts.
+        """
 
     @_builtins.property
     def values(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:

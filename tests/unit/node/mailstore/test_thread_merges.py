@@ -253,7 +253,7 @@ def test_the_native_core_keeps_ordinary_replies(store):
     def is_native(ids):
         proposal = build_proposal(build_delivery(ids), store.now_ms, lambda *_: 1)
         entry = Entry(99, 1, EntryKind.COMMAND, *store.machines[0].encode([proposal]))
-        result = native_run.run(store.view, entry)
+        result = native_run.NativeRun(store.view, entry).start()
         return result is not None and result.whole
 
     store.deliver("a")

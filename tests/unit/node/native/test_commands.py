@@ -161,7 +161,7 @@ class RandomShard:
 
     def apply(self, entry):
         """Apply an entry, and return how many of its leading commands the native core ran."""
-        result = native_run.run(self.view, entry)
+        result = native_run.NativeRun(self.view, entry).start()
         self.view.apply(MailStateMachine().apply(self.view, entry).effects)
         return len(result.replies) if result else 0
 
@@ -193,7 +193,7 @@ def test_damaged_entries():
     shard, entries = make_populated_shard()
 
     def feed(payload):
-        native_run.run(shard.view, entry := Entry(999, 1, EntryKind.COMMAND, payload))
+        native_run.NativeRun(shard.view, entry := Entry(999, 1, EntryKind.COMMAND, payload)).start()
         with suppress(DecodeError, UnknownFormatError):
             commands = pb.CommandBatch.FromString(payload).commands
             if any(each.body_count > 9 or each.body_base > 99 for each in commands):
@@ -214,7 +214,7 @@ def test_damaged_rows():
         shard.view.apply(
             [Put(key, fuzzing.mutate_bytes(shard.rng, [value])) for key, value in chosen]
         )
-        result = native_run.run(shard.view, shard.rng.choice(entries))
+        result = native_run.NativeRun(shard.view, shard.rng.choice(entries)).start()
         ran += bool(result and result.whole)
         shard.view.apply([Put(*row) for row in chosen])
     assert 0 < ran < fuzzing.get_input_count() // 4
@@ -235,9 +235,9 @@ def test_a_uid_selection_is_limited_to_one_thousand_messages():
 
 def test_only_the_unsupported_command_falls_back_to_python(monkeypatch):
     """The commands before and after an unsupported command still run in the native core."""
-    shard, ran, run = RandomShard(random.Random(1)), [], native_run.run
+    shard, ran, run = RandomShard(random.Random(1)), [], native_run._apply
     monkeypatch.setattr(
-        native_run, "run", lambda *arguments: ran.append(run(*arguments)) or ran[-1]
+        native_run, "_apply", lambda *arguments: ran.append(run(*arguments)) or ran[-1]
     )
     body = {"sha256": bytes(32)}
     proposals = [
@@ -246,6 +246,28 @@ def test_only_the_unsupported_command_falls_back_to_python(monkeypatch):
     ]
     MailStateMachine().apply(shard.view, shard.entry(*proposals))
     assert [len(each.replies) for each in ran] == [1, 2]
+
+
+def test_rows_are_not_read_again_after_a_fallback(monkeypatch):
+    """A fallback costs no reads for the commands that follow it."""
+    shard = RandomShard(random.Random(1))
+    body = {"sha256": bytes(32)}
+    proposals = [
+        shard.proposal("deliver", {"body": body, "recipients": [{"account_id": name}]})
+        for name in ("ann", "nobody", "bob") * 6 + ("ann",)
+    ]
+    requested = []
+    apply = native_run.core.apply
+
+    def record(payload, rows):
+        result = apply(payload, rows)
+        if rows.first:
+            requested.append(len(result.wanted_keys) + len(result.wanted_hot_keys))
+        return result
+
+    monkeypatch.setattr(native_run.core, "apply", record)
+    MailStateMachine().apply(shard.view, shard.entry(*proposals))
+    assert requested == [0] * 6
 
 
 @pytest.mark.parametrize("wrong", [{}, {"restore_epoch": 7}, {"creation_index": 7}])
