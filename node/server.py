@@ -136,6 +136,7 @@ from mailraft.wire.credentials import (
     add_port,
     build_server_options,
 )
+from mailraft.wire.memory import process_budget
 from mailraft.wire.server.audit import AuditLog
 from mailraft.wire.server.factory import create_server
 from mailraft.wire.server.interceptor import Interceptor
@@ -151,6 +152,7 @@ STREAMS_MAX = 4_096
 # A stopping node waits at most this long for other nodes to take over its leadership, which
 # normally takes milliseconds.
 LEADERSHIP_TRANSFER_S = 1.0
+LOG_CACHE_RATIO = 0.04  # The cached log entries of all shards share this much of a memory budget.
 
 
 class NodeMaps(ClusterView, services.Maps, Protocol):
@@ -217,6 +219,7 @@ class NodeServer:
             resources.callback(self._close_store)
             maps.restore_feature_level(self._store.feature_level)
             host = RaftHost(maps.node, seed=secrets.randbits(64), settings=options.consensus)
+            _register_log_cache(host)
             self._metrics = metrics = _new_metrics(options.registry)
             self.cold_reader = ColdReader(self.cold_access, metrics.cold, now_s)
             self._runtime = runtime = Runtime(
@@ -847,6 +850,14 @@ class NodeServer:
         check_witness_space(self._runtime.host, replica.group, command)
         members = self._runtime.host.configuration(replica.group)
         self._space.admit(command, members.voters if members is not None else ())
+
+
+def _register_log_cache(host: RaftHost) -> None:
+    if process_budget.limit_bytes is not None:
+        host.log_cache_max_bytes = int(process_budget.limit_bytes * LOG_CACHE_RATIO)
+    process_budget.register(
+        "raft_log_cache", host, RaftHost.measure_log_cache, host.log_cache_max_bytes
+    )
 
 
 def _new_metrics(registry: CollectorRegistry) -> NodeMetrics:

@@ -269,6 +269,10 @@ long-links: $(VENV) ## check terms, LEASE reads and mail across three regions wi
 	@$(PYTEST) --quiet tests/system/long_links
 	@$(BIN)/python -m tests.system.long_links.run --minutes $(MINUTES)
 
+.PHONY: memory-budget
+memory-budget: $(VENV) ## check the peak memory of each process under 32 concurrent deliveries of 25 MB
+	@$(PYTEST) tests/system/memory -s
+
 .PHONY: grpc-soak
 grpc-soak: $(VENV) ## check the servers' memory and open files under cancelled and broken calls (MINUTES)
 	@PYTHONPATH=tests/support $(BIN)/python -m tests.system.grpc_soak.run --minutes $(MINUTES)

@@ -25,6 +25,7 @@ from mailraft.cluster.control.topology.maps import ClusterMaps
 from mailraft.cluster.errors import ClusterError, ExitCode, ListenError, SettingsError
 from mailraft.cluster.ops.certs import authority
 from mailraft.cluster.process import logs
+from mailraft.cluster.process.memory import apply_memory_budget, monitor_memory
 from mailraft.cluster.process.settings import (
     GatewaySettings,
     NodeSettings,
@@ -84,6 +85,7 @@ def run_node(settings: NodeSettings) -> int:
     """Run a storage node until it receives a stop signal, and return the exit status."""
     check_extras(settings)
     key = _configure_logs(settings, process="node", node=settings.node or settings.resolve_name())
+    settings = apply_memory_budget(settings)
     from mailraft.node.common.interfaces import LogCorruptError
     from mailraft.node.engine.errors import EngineError
 
@@ -95,6 +97,7 @@ def run_router(settings: RouterSettings) -> int:
     """Run a router until it receives a stop signal, and return the exit status."""
     check_extras(settings)
     key = _configure_logs(settings, process="router")
+    settings = apply_memory_budget(settings)
     return _run(_serve(lambda: _RouterProcess(settings, key), settings))
 
 
@@ -102,6 +105,7 @@ def run_gateway(settings: GatewaySettings) -> int:
     """Run a gateway until it receives a stop signal, and return the exit status."""
     check_extras(settings)
     key = _configure_logs(settings, process="gateway")
+    settings = apply_memory_budget(settings)
     from mailraft.cluster.process.gateway import GatewayProcess
 
     certificate = choose_gateway_certificate(settings)
@@ -113,6 +117,7 @@ def run_web(settings: WebSettings) -> int:
     """Run a web process until it receives a stop signal, and return the exit status."""
     check_extras(settings)
     key = _configure_logs(settings, process="web")
+    settings = apply_memory_budget(settings)
     from mailraft.cluster.process.web import WebProcess
 
     credentials = load_credentials(settings)
@@ -382,6 +387,7 @@ async def _serve(
         _serve_probes(settings, checks),
         _serve_health(settings, checks),
         _export_traces(settings),
+        monitor_memory(),
     ):
         try:
             address = await server.start()

@@ -252,9 +252,7 @@ class _InterceptedMethod:
                 )
             raw = await self._receive(context, open_call, usage, bytes_max)
             open_call.request_bytes = len(raw)
-            # A larger request has reserved its memory before it was read.
-            if self._cost is not None and len(raw) <= REQUEST_MAX_BYTES:
-                self._cost.reserve(open_call, context, len(raw))
+            self._reserve_for_request(context, open_call)
             callers.take(usage, "bytes", len(raw))
             request = self._parse(raw)
             if self._operator_only:
@@ -273,7 +271,7 @@ class _InterceptedMethod:
                 self._record(request, caller, context, error.message)
             raw, request = b"", None  # The exception that abort raises keeps this frame alive.
             if open_call is None:
-                await drain(read_raw_requests(context))
+                await self._discard_requests(context)
             else:
                 open_call.close()
             await errors.abort(context, error)
@@ -282,6 +280,16 @@ class _InterceptedMethod:
                 open_call.close()
             raise
         return open_call, request, merge_denials
+
+    async def _discard_requests(self, context: Any) -> None:
+        """Drain a rejected call, unless that could read a large message without a reservation."""
+        if not self._content_path and self._path not in large_requests.GATEWAY_REQUESTS:
+            await drain(read_raw_requests(context))
+
+    def _reserve_for_request(self, context: Any, open_call: OpenCall) -> None:
+        # A larger request has reserved its memory before it was read.
+        if self._cost is not None and open_call.request_bytes <= REQUEST_MAX_BYTES:
+            self._cost.reserve(open_call, context, open_call.request_bytes)
 
     async def _reserve_for_stream(self, context: Any, open_call: OpenCall) -> None:
         """Reserve all memory of a client stream at its start, so that it is not refused halfway."""

@@ -16,6 +16,7 @@ from mailraft.node.common.interfaces import (
     StoredLog,
 )
 from mailraft.node.consensus import journal as journal_module
+from mailraft.node.consensus.host import RaftHost
 from mailraft.node.consensus.journal import Journal
 
 
@@ -81,3 +82,17 @@ def test_replacement_entries_are_not_durable_before_their_own_flush() -> None:
     assert journal.durable_index == 2, "the entries of this write were truncated"
     journal.on_durable(3)
     assert journal.durable_index == 8
+
+
+def test_the_groups_of_a_host_share_the_log_cache() -> None:
+    """With a limit for the host, each group caches only its share."""
+    host = RaftHost(1, seed=0)
+    host.log_cache_max_bytes = 10_000
+    base = LogBase(1, 0, Configuration(1, (1 << 32 | 1,)))
+    for group in (1, 2):
+        host.add_group(0.0, group, StoredLog(1 << 32 | 1, base, HardState(), 1, 0, 1), Disk())
+    journal = host._groups[1].journal
+    for index in range(2, 22):
+        journal.add(Entry(index, 1, EntryKind.COMMAND, b"", (bytes(600),)), index, 1)
+    journal.take_writes()
+    assert 4_000 < host.measure_log_cache() <= 5_000
