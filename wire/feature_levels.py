@@ -132,6 +132,8 @@ THREAD_MERGES = 6
 THREAD_WRITES = 6
 # State tokens identify the rights of a delegate of single mailboxes, who can then list changes.
 SHARED_CHANGES = 6
+# One command changes keywords and mailboxes, lists are sorted by keyword, and changes name threads.
+JMAP = 6
 # The cluster settings can name the zones whose nodes lead.
 LEADER_ZONES = 6
 # This table maps each feature level to the release that introduced it.
@@ -290,6 +292,8 @@ GATED: Mapping[str, int] = MappingProxyType(
         "mailraft.internal.v1.ExpungedRecord.holds_thread": THREAD_MERGES,
         "mailraft.internal.v1.ObjectChange.previous_thread": THREAD_MERGES,
         "mailraft.internal.v1.Command.close_disabled_team": DISABLED_TEAMS,
+        "mailraft.internal.v1.UpdateMemberships.add_keywords": JMAP,
+        "mailraft.internal.v1.UpdateMemberships.remove_keywords": JMAP,
         "mailraft.internal.v1.UpdateAccount.freeze_ms": RENAMES,
         "mailraft.internal.v1.DeleteAccount.alias_target": RENAMES,
         "mailraft.internal.v1.AccountRecord.frozen_until_ms": RENAMES,

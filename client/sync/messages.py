@@ -389,13 +389,18 @@ class MessageCalls(BodyCalls, FlagCalls):
         remove: Sequence[Mailbox] = (),
         deleted: Mapping[str, bool] | None = None,
         unchanged_since: int | None = None,
+        add_keywords: Sequence[str] = (),
+        remove_keywords: Sequence[str] = (),
         **args: Unpack[WriteArgs],
     ) -> message_service_pb2.UpdateMembershipsResponse:
         r"""Add messages to mailboxes, remove them from others, and change \Deleted, in one step.
 
         `deleted` maps mailboxes to the new value of the \Deleted flag. Raises LastMembershipError
         if a message would be left in no mailbox, MailboxNotFoundError, or UidValidityMismatchError.
+        From feature level 6, the same step can add and remove keywords.
         """
+        if add_keywords or remove_keywords:
+            self._require_feature_level(feature_levels.JMAP, args)
         request = message_service_pb2.UpdateMembershipsRequest(
             account_id=account_id,
             messages=calls.to_selector(messages),
@@ -410,6 +415,8 @@ class MessageCalls(BodyCalls, FlagCalls):
                 )
                 for each, flag in (deleted or {}).items()
             ],
+            add_keywords=calls.require_list(add_keywords, "add_keywords"),
+            remove_keywords=calls.require_list(remove_keywords, "remove_keywords"),
             unchanged_since=unchanged_since,
         )
         response: message_service_pb2.UpdateMembershipsResponse

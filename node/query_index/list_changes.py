@@ -39,6 +39,8 @@ class ChangedMessages:
     # Whether each changed message existed at that state, by its number.
     existed: dict[int, bool] = field(default_factory=dict)
     threads: set[int] = field(default_factory=set)  # The threads that gained or lost a message.
+    # The thread at that state of each message that was expunged or merged since.
+    former_threads: dict[int, int] = field(default_factory=dict)
     # If the role TRASH may have moved, the mailboxes that may have gained or lost it.
     trash_candidates: set[int] = field(default_factory=set)
     # For a delegate of single mailboxes, the thread keys of the messages that have left them.
@@ -84,6 +86,8 @@ def read_changed_messages(
                 existed = stored.change != record_pb2.CHANGE_KIND_CREATED
                 found.existed.setdefault(each.number, existed)
                 found.threads.update((each.thread, each.previous_thread))
+                if former := each.previous_thread or each.thread:
+                    found.former_threads.setdefault(each.number, former)
                 if visible and needs_keys and each.change == record_pb2.CHANGE_KIND_DESTROYED:
                     found.departed_keys += list_thread_keys(visible.read_departed(each.number))
         if should_pause():
@@ -111,6 +115,17 @@ def compare(results: ResultList, changed: ChangedMessages) -> tuple[Column, Rows
             previous = results.sort(unchanged[results.matches[unchanged]])
         removed = np.concatenate([removed, table["number"][previous]])
     return np.sort(removed), np.sort(results.locate(rows[results.listed[rows]]))
+
+
+def list_former_threads(
+    results: ResultList, changed: ChangedMessages, numbers: Column
+) -> list[int]:
+    """Return the thread that each of the removed messages had at the earlier state."""
+    table = results.table
+    rows = table.find_rows(numbers)
+    threads = dict(zip(table["number"][rows].tolist(), table["thread"][rows].tolist(), strict=True))
+    threads.update(changed.former_threads)
+    return [threads[each] for each in numbers.tolist()]
 
 
 def compare_partial(

@@ -31,6 +31,7 @@ class ListDefinition(NamedTuple):
     serialized_filter: bytes
     sort: tuple[SortKey, ...]
     collapse: bool
+    sort_keywords: tuple[str, ...] = ()  # There is one for each sort key that tests a keyword.
 
 
 class ResultList:
@@ -42,9 +43,12 @@ class ResultList:
         self.table, self.definition = table, definition
         self.filter = resolved.filter
         self.merged_threads = resolved.merged_threads
-        self.depends_on_threads = table_filter.depends_on_threads(self.filter)
         self.conditions = sum(1 for _ in table_filter.list_conditions(self.filter))
-        self.keys = sort_keys.create_keys(table, definition.sort, definition.mailbox)
+        self.keys = sort_keys.create_keys(
+            table, definition.sort, definition.mailbox, definition.sort_keywords
+        )
+        tests = (self.filter, *self.keys.conditions.values())
+        self.depends_on_threads = any(map(table_filter.depends_on_threads, tests))
         self.order: Rows = np.zeros(0, np.int32)
         self.is_current = False
         # Each mask has an item for every row of the table.

@@ -13,9 +13,11 @@ import numpy as np
 
 from mailraft.node.mailstore.queries import search
 from mailraft.node.mailstore.queries.filters import SearchCandidate
+from mailraft.node.query_index import table_filter
 from mailraft.node.query_index.arrays import Column, Mask, Rows, grow
 from mailraft.node.query_index.table import NO_DATE, QueryTable
 from mailraft.v1 import message_pb2
+from mailraft.v1.search_pb2 import MessageFilter
 from mailraft.wire import imap_sort
 
 # The fields of the API have names in lower case, and those of IMAP have the names of its criteria.
@@ -33,12 +35,19 @@ class SortField(NamedTuple):
     name: str
     descending: bool = False
     prefix_bytes: int = 0  # Only this much of a text is compared, or with 0, its entire key.
+    keyword: str = ""
 
 
-def create_keys(table: QueryTable, sort: Sequence[search.SortKey], mailbox: int) -> RowKeys:
+def create_keys(
+    table: QueryTable, sort: Sequence[search.SortKey], mailbox: int, keywords: Sequence[str] = ()
+) -> RowKeys:
     """Return the keys of an order of the API, which are unique."""
     prefix_bytes = search.SORT_TEXT_MAX_BYTES // len(sort) if len(sort) > 1 else 0
-    fields = [SortField(each.name.lower(), descending, prefix_bytes) for each, descending in sort]
+    remaining_keywords = iter(keywords)
+    fields = []
+    for each, descending in sort:
+        keyword = next(remaining_keywords) if each in search.KEYWORD_SORTS else ""
+        fields.append(SortField(each.name.lower(), descending, prefix_bytes, keyword))
     if len(fields) == 1 and fields[0].name == "received":
         fields.append(SortField("uid" if mailbox else "number", fields[0].descending))
     else:
@@ -58,10 +67,13 @@ class RowKeys:
         self._needs_uids = "uid" in names
         # A row that has left the mailbox is found in the list by the UID that it had there.
         self._uids: Column = np.zeros(0, np.uint32)
+        self.conditions = {each: _build_condition(each) for each in fields if each.keyword}
+        # Likewise, a changed row is found by the results that its previous keywords gave.
+        self._results: dict[SortField, Mask] = {each: np.zeros(0, bool) for each in self.conditions}
 
     @property
     def size_bytes(self) -> int:
-        return self._uids.nbytes
+        return self._uids.nbytes + sum(each.nbytes for each in self._results.values())
 
     def prepare(self, rows: Rows) -> Mask:
         """Update the keys of changed rows, and return which of them need their record for that."""
@@ -72,6 +84,10 @@ class RowKeys:
             self._uids = grow(self._uids, len(self._table))
             self._uids[rows] = self._table.get_uids(rows, self._mailbox)
             needs_record |= self._uids[rows] == 0
+        for field, condition in self.conditions.items():
+            matches, _ = table_filter.evaluate(condition, self._table, rows, 0)
+            self._results[field] = grow(self._results[field], len(self._table))
+            self._results[field][rows] = matches
         return needs_record
 
     def extract(self, candidate: SearchCandidate) -> tuple[Any, ...]:
@@ -115,6 +131,8 @@ class RowKeys:
 
     def _read_field(self, rows: Rows, field: SortField) -> Column:
         name = field.name
+        if field.keyword:
+            return self._results[field][rows].astype(np.int64)
         if name in _TEXT_KEYS:
             return self._table.open_text(name).rank(rows, field.prefix_bytes)
         if name in _TIMES_IN_SECONDS:
@@ -123,3 +141,9 @@ class RowKeys:
         if name == "sent":
             return np.where(values == NO_DATE, self._table["received"][rows], values)
         return values
+
+
+def _build_condition(field: SortField) -> MessageFilter:
+    condition = MessageFilter()
+    setattr(condition, field.name, field.keyword)
+    return condition

@@ -27,6 +27,7 @@ class ThreadCounts:
     trash: int  # The mailbox with the role TRASH, or 0.
     total: Counter[int] = field(default_factory=Counter)
     unread: Counter[int] = field(default_factory=Counter)
+    unread_messages: Counter[int] = field(default_factory=Counter)
 
     def add(self, table: QueryTable, rows: Rows, sign: int = 1) -> None:
         """Count the threads that consist of `rows`, or with a `sign` of -1, subtract them."""
@@ -44,7 +45,11 @@ class ThreadCounts:
         has_unread[threads[is_unread]] = True
         _, distinct = np.unique(threads << 32 | mailboxes, return_index=True)
         unread = distinct[has_unread[threads[distinct]]]
-        for counter, counted in ((self.total, distinct), (self.unread, unread)):
+        for counter, counted in (
+            (self.total, distinct),
+            (self.unread, unread),
+            (self.unread_messages, np.flatnonzero(is_unread)),
+        ):
             numbers, counts = np.unique(mailboxes[counted], return_counts=True)
             counter.update(dict(zip(numbers.tolist(), (sign * counts).tolist(), strict=True)))
 

@@ -14,7 +14,7 @@ from mailraft.node.mailstore.messages import blobs, memberships, messages, selec
 from mailraft.node.mailstore.messages.keywords import is_modified_since
 from mailraft.node.mailstore.messages.selection import SelectedMessage
 from mailraft.node.mailstore.queries import changes_rows
-from mailraft.node.mailstore.rights.delegate import restrict_keywords
+from mailraft.node.mailstore.rights.delegate import restrict_keywords, rights_missing_error
 from mailraft.node.mailstore.transaction import CommandContext
 from mailraft.v1 import error_pb2
 
@@ -24,7 +24,7 @@ EXCEEDED_QUOTA_FACTOR = 2
 
 
 def update(context: CommandContext, command: command_pb2.UpdateMemberships) -> command_pb2.Reply:
-    """Add messages to mailboxes, remove them from mailboxes, and set their Deleted flags.
+    """Add messages to mailboxes, remove them from mailboxes, and change their flags and keywords.
 
     The entire command is rejected if it would leave a message in no mailbox.
     """
@@ -36,6 +36,10 @@ def update(context: CommandContext, command: command_pb2.UpdateMemberships) -> c
     }
     if any(mailbox.mailbox in removed for mailbox in added):
         raise bad_field_error("remove_mailbox_ids: a mailbox cannot be both added and removed")
+    added_keywords = set(rules.normalize_keywords(command.add_keywords))
+    removed_keywords = set(rules.normalize_keywords(command.remove_keywords))
+    if added_keywords & removed_keywords:
+        raise bad_field_error("add_keywords: a keyword cannot be both added and removed")
     selected = selection.select(account, command.messages)
     outcome = command_pb2.ChangeOutcome(
         not_found=selected.not_found, resume_uid=selected.resume_uid
@@ -45,6 +49,7 @@ def update(context: CommandContext, command: command_pb2.UpdateMemberships) -> c
             outcome.modified.add(message=selected_message.message.message, uid=selected_message.uid)
             continue
         message = _update_one(account, selected_message, added, removed, deleted_flags)
+        message = _update_keywords(account, message, added_keywords, removed_keywords)
         outcome.changed.add(
             message=message.message,
             modseq=message.modseq,
@@ -205,6 +210,24 @@ def _update_one(
         membership = memberships.find(message, number)
         assert membership is not None
         memberships.set_deleted(account, message, membership, deleted=deleted_flags[number])
+    account.record_message_updated(message)
+    return message
+
+
+def _update_keywords(
+    account: AccountChange, message: record_pb2.MessageRecord, added: set[str], removed: set[str]
+) -> record_pb2.MessageRecord:
+    before = set(message.keywords)
+    if added <= before and removed.isdisjoint(before):
+        return message
+    after = sorted((before - removed) | added)
+    rules.check_keyword_count(len(after))
+    if (delegate := account.context.delegate) is not None:
+        mask = delegate.get_message_rights(message)
+        if restrict_keywords(mask, after, message.keywords) != after:
+            raise rights_missing_error("the principal may not change one of these keywords")
+    message = selection.edit(account, message.message)
+    memberships.set_keywords(account, message, after)
     account.record_message_updated(message)
     return message
 

@@ -84,6 +84,8 @@ class AccountChanges:
     kinds: dict[ObjectKind, ChangedObjects]
     position: ChangePosition
     more: bool
+    # The first and the last thread that the page records for a message.
+    logged_threads: dict[int, tuple[int, int]] = field(default_factory=dict, compare=False)
 
 
 @dataclass(frozen=True, slots=True)
@@ -116,6 +118,7 @@ class _ChangePage:
         self._scanned = 0
         # Maps each thread to the net changes of the messages that joined or left it.
         self.threads: dict[int, dict[int, _NetChange]] = {}
+        self.logged_threads: dict[int, tuple[int, int]] = {}
 
     def try_add(self, change: record_pb2.ObjectChange | None) -> bool:
         """Add a change to the page and return True, or return False if the page is full."""
@@ -134,6 +137,10 @@ class _ChangePage:
         self._scanned += 1
         if is_requested:
             _merge_change(self._net_changes, key, change.change)
+        if is_requested and change.thread:
+            logged = self.logged_threads.get(change.number)
+            first = logged[0] if logged else change.previous_thread or change.thread
+            self.logged_threads[change.number] = first, change.thread
         for thread, kind in thread_changes:
             _merge_change(self.threads.setdefault(thread, {}), change.number, kind)
         return True
@@ -242,7 +249,30 @@ def list_changes(
     if page.threads:
         by_kind[THREAD] = page.list_changed_threads(view, prefix, is_last_page=not full)
     listed = {kind: each for kind, each in by_kind.items() if each.has_changes}
-    return AccountChanges(listed, position, full)
+    return AccountChanges(listed, position, full, page.logged_threads)
+
+
+def list_message_threads(
+    view: View, account_id: str, page: AccountChanges
+) -> Iterator[tuple[int, int, int]]:
+    """Yield each message of a page with its thread before and after it, or 0 if it had none."""
+    messages = page.kinds.get(_MESSAGE, ChangedObjects())
+    logged = page.logged_threads
+    if not logged.keys() >= {*messages.created, *messages.destroyed}:
+        raise state_too_old_error("the threads of these changes are unknown; resynchronize in full")
+    for number in map(int, messages.created):
+        yield number, 0, logged[number][1]
+    for number in map(int, messages.destroyed):
+        yield number, logged[number][0], 0
+    unlogged = []
+    for number in map(int, messages.updated):
+        if number in logged:
+            yield number, *logged[number]
+        else:
+            unlogged.append(number)
+    records, _ = queries.get_messages(view, account_id, unlogged)
+    for record in records:
+        yield record.message, record.thread, record.thread
 
 
 def summarize_changes(view: View, account_id: str, since: ChangePosition) -> ChangeSummary:

@@ -67,8 +67,13 @@ class SortProperty(enum.IntEnum):
     SUBJECT = 5
     FROM = 6
     TO = 7
+    # These are named after the conditions of a filter whose results they sort by.
+    HAS_KEYWORD = 8
+    ALL_IN_THREAD_HAVE_KEYWORD = 9
+    SOME_IN_THREAD_HAVE_KEYWORD = 10
 
 
+KEYWORD_SORTS = frozenset[int](each for each in SortProperty if each.name.endswith("_KEYWORD"))
 SortKey = tuple[SortProperty, bool]  # The flag is True for descending order.
 _Records = list[record_pb2.MessageRecord]
 

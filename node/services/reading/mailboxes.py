@@ -169,6 +169,8 @@ def _list_mailboxes(
             next_after = after
             break
         response.mailboxes.append(mailbox)
+        if counts is not None and request.thread_counts:
+            response.unread_messages.append(counts.unread_messages[record.mailbox])
         after = record.mailbox
     if next_after:
         response.next_page_token = tokens.encode_page_token(token_scope, next_after.to_bytes(4))

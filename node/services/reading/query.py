@@ -11,7 +11,7 @@ from google.protobuf.internal.containers import RepeatedCompositeFieldContainer
 from mailraft.internal.v1 import record_pb2
 from mailraft.node.common.interfaces import View
 from mailraft.node.mailstore.queries import queries
-from mailraft.node.mailstore.queries.search import check_sort
+from mailraft.node.mailstore.queries.search import KEYWORD_SORTS, check_sort
 from mailraft.node.mailstore.queries.threads import ThreadReader
 from mailraft.node.query_index import list_changes, threads
 from mailraft.node.query_index.arrays import Rows
@@ -30,7 +30,7 @@ from mailraft.node.services.time_slicing import ReadScheduler
 from mailraft.node.services.watching.changes import open_visible_changes, with_min_state
 from mailraft.v1 import common_pb2, message_pb2
 from mailraft.v1 import query_pb2 as pb
-from mailraft.wire import errors, limits, tokens
+from mailraft.wire import errors, feature_levels, limits, tokens
 
 LIMIT_DEFAULT = 50
 CHANGES_MAX = 2_000
@@ -90,6 +90,8 @@ class QueryHandler:
     ) -> read_levels.AccountReadView:
         validate.check_account_id(request.account_id)
         validate.resolve_view(request.view)
+        if any(each.property in KEYWORD_SORTS for each in request.query.sort):
+            feature_levels.require(feature_levels.JMAP, call.node.cluster.feature_level)
         await self._scheduler.wait_for_slice(call)
         return await read_levels.read_account(
             request.account_id, request.read_options, call, min_state=min_state
@@ -106,7 +108,12 @@ def _define_list(view: View, request: _Request) -> ListDefinition:
     mailbox = named or search.find_required_mailbox(view, account_id, message_filter)
     check_sort(sort, mailbox)
     serialized = query.filter.SerializeToString(deterministic=True)
-    return ListDefinition(mailbox, named, serialized, tuple(sort), query.collapse_threads)
+    keywords = tuple(
+        validate.normalize_keywords([each.keyword], "sort.keyword")[0]
+        for each in query.sort
+        if each.property in KEYWORD_SORTS
+    )
+    return ListDefinition(mailbox, named, serialized, tuple(sort), query.collapse_threads, keywords)
 
 
 def _find_mailbox(view: View, request: _Request) -> record_pb2.MailboxRecord | None:
@@ -201,6 +208,9 @@ def _read_changes(
             removed_ids=map(tokens.format_message_id, removed.tolist()),
             total=len(results.order),
         )
+        if request.include_threads:
+            former = list_changes.list_former_threads(results, changed, removed)
+            response.removed_thread_ids.extend(map(tokens.format_thread_id, former))
         yield from _add_rows(request, turn, results, added, response.added)
         if len(response.added) == len(added):
             return response

@@ -123,6 +123,9 @@ class SearchHandler:
         validate.check_account_id(request.account_id)
         validate.resolve_view(request.view)
         sort = parse_sort(request.sort)
+        if any(each in search.KEYWORD_SORTS for each, _ in sort):
+            # A message whose keywords change between two pages would be repeated or skipped.
+            raise errors.FilterUnsupportedError("only QueryMessages can sort by a keyword")
         message_filter = request.filter if request.HasField("filter") else None
         token_scope = _make_token_scope(request)
         position = (

@@ -112,6 +112,8 @@ def _check_query(
 def _check_query_changes(scope: ReadScope, request: Any) -> None:
     # The MODSEQ of a message also rises with changes that the delegate is not told of.
     _check_query(scope, request, _QUERY_CONDITIONS - {"modseq_min"})
+    if request.include_threads:
+        _check_whole_account(scope, request)
 
 
 def _check_filter(
@@ -147,6 +149,8 @@ def _check_any_mailbox(scope: ReadScope, _request: Any) -> None:
 def _check_changes(scope: ReadScope, request: Any) -> None:
     _check_any_mailbox(scope, request)
     if {common_pb2.OBJECT_TYPE_ACCOUNT, common_pb2.OBJECT_TYPE_THREAD} & set(request.types):
+        _check_whole_account(scope, request)
+    if request.include_threads:
         _check_whole_account(scope, request)
     if common_pb2.OBJECT_TYPE_DOCUMENT in request.types:
         raise owner_only_error("follow the changes of documents")

@@ -69,6 +69,15 @@ async def ListChanges(request: pb.ListChangesRequest, call: HandlerCall) -> pb.L
             destroyed=map(formatters[kind], each.destroyed),
             only_counts=each.only_counts,
         )
+    if request.include_threads:
+        for number, old, new in changes.list_message_threads(
+            snapshot.view, request.account_id, page
+        ):
+            response.message_threads.add(
+                message_id=tokens.format_message_id(number),
+                old_thread_id=tokens.format_thread_id(old) if old else "",
+                new_thread_id=tokens.format_thread_id(new) if new else "",
+            )
     return response
 
 

@@ -151,6 +151,8 @@ def _build_update_action(
         messages=selector.selection,
         add=validate.parse_targets(request.add, "add"),
         remove=map(validate.parse_mailbox_id, request.remove_mailbox_ids),
+        add_keywords=validate.normalize_keywords(request.add_keywords[:], "add_keywords"),
+        remove_keywords=validate.normalize_keywords(request.remove_keywords[:], "remove_keywords"),
     )
     for mark in request.deleted:
         action.deleted.add(mailbox=validate.parse_mailbox_id(mark.mailbox_id), deleted=mark.deleted)

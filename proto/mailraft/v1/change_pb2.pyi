@@ -131,6 +131,7 @@ class ListChangesRequest(_message.Message):
     SINCE_STATE_FIELD_NUMBER: _builtins.int
     TYPES_FIELD_NUMBER: _builtins.int
     PAGE_SIZE_FIELD_NUMBER: _builtins.int
+    INCLUDE_THREADS_FIELD_NUMBER: _builtins.int
     account_id: _builtins.str
     since_state: _builtins.str
     """A state token from any response for this account. An empty value fails with BAD_FIELD; for an
@@ -145,6 +146,10 @@ class ListChangesRequest(_message.Message):
     """
     page_size: _builtins.int
     """The maximum number of IDs to return."""
+    include_threads: _builtins.bool
+    """Also returns message_threads. A principal needs the right r in the whole account. Nodes before
+    0.7.0 ignore it.
+    """
     @_builtins.property
     def read_options(self) -> _common_pb2.ReadOptions: ...
     @_builtins.property
@@ -161,10 +166,11 @@ class ListChangesRequest(_message.Message):
         since_state: _builtins.str = ...,
         types: _abc.Iterable[_common_pb2.ObjectType.ValueType] | None = ...,
         page_size: _builtins.int = ...,
+        include_threads: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["read_options", b"read_options"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["account_id", b"account_id", "page_size", b"page_size", "read_options", b"read_options", "since_state", b"since_state", "types", b"types"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["account_id", b"account_id", "include_threads", b"include_threads", "page_size", b"page_size", "read_options", b"read_options", "since_state", b"since_state", "types", b"types"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -179,6 +185,7 @@ class ListChangesResponse(_message.Message):
     CHANGES_FIELD_NUMBER: _builtins.int
     NEW_STATE_FIELD_NUMBER: _builtins.int
     MORE_FIELD_NUMBER: _builtins.int
+    MESSAGE_THREADS_FIELD_NUMBER: _builtins.int
     state: _builtins.str
     """The account's state at the time of the read. It equals new_state if `more` is false."""
     new_state: _builtins.str
@@ -191,6 +198,12 @@ class ListChangesResponse(_message.Message):
     def changes(self) -> _containers.RepeatedCompositeFieldContainer[Global___ObjectChanges]:
         """One element for each object type that changed."""
 
+    @_builtins.property
+    def message_threads(self) -> _containers.RepeatedCompositeFieldContainer[Global___MessageThreads]:
+        """With include_threads: the threads of the listed messages. An updated message is left out if a
+        later page reports it as destroyed.
+        """
+
     def __init__(
         self,
         *,
@@ -199,14 +212,46 @@ class ListChangesResponse(_message.Message):
         changes: _abc.Iterable[Global___ObjectChanges] | None = ...,
         new_state: _builtins.str = ...,
         more: _builtins.bool = ...,
+        message_threads: _abc.Iterable[Global___MessageThreads] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["served", b"served"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["changes", b"changes", "more", b"more", "new_state", b"new_state", "served", b"served", "state", b"state"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["changes", b"changes", "message_threads", b"message_threads", "more", b"more", "new_state", b"new_state", "served", b"served", "state", b"state"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___ListChangesResponse: _TypeAlias = ListChangesResponse  # noqa: Y015
+
+@_typing.final
+class MessageThreads(_message.Message):
+    """The thread of a message before and after a page of changes, which differ after a merge. If the
+    page has only changed the keywords or mailboxes of the message, both are its current thread.
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    MESSAGE_ID_FIELD_NUMBER: _builtins.int
+    OLD_THREAD_ID_FIELD_NUMBER: _builtins.int
+    NEW_THREAD_ID_FIELD_NUMBER: _builtins.int
+    message_id: _builtins.str
+    old_thread_id: _builtins.str
+    """Empty for a created message."""
+    new_thread_id: _builtins.str
+    """Empty for a destroyed message."""
+    def __init__(
+        self,
+        *,
+        message_id: _builtins.str = ...,
+        old_thread_id: _builtins.str = ...,
+        new_thread_id: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["message_id", b"message_id", "new_thread_id", b"new_thread_id", "old_thread_id", b"old_thread_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___MessageThreads: _TypeAlias = MessageThreads  # noqa: Y015
 
 @_typing.final
 class ObjectChanges(_message.Message):

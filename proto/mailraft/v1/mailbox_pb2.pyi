@@ -436,6 +436,7 @@ class ListMailboxesResponse(_message.Message):
     MAILBOXES_FIELD_NUMBER: _builtins.int
     NEXT_PAGE_TOKEN_FIELD_NUMBER: _builtins.int
     THREADS_COUNTED_FIELD_NUMBER: _builtins.int
+    UNREAD_MESSAGES_FIELD_NUMBER: _builtins.int
     state: _builtins.str
     next_page_token: _builtins.str
     threads_counted: _builtins.bool
@@ -444,6 +445,12 @@ class ListMailboxesResponse(_message.Message):
     def served(self) -> _common_pb2.Served: ...
     @_builtins.property
     def mailboxes(self) -> _containers.RepeatedCompositeFieldContainer[Global___Mailbox]: ...
+    @_builtins.property
+    def unread_messages(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """If thread_counts is true: for each of `mailboxes`, the number of messages with neither $seen nor
+        $draft (unreadEmails in RFC 8621 section 2). Nodes before 0.7.0 do not set it.
+        """
+
     def __init__(
         self,
         *,
@@ -452,10 +459,11 @@ class ListMailboxesResponse(_message.Message):
         mailboxes: _abc.Iterable[Global___Mailbox] | None = ...,
         next_page_token: _builtins.str = ...,
         threads_counted: _builtins.bool = ...,
+        unread_messages: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["served", b"served"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["mailboxes", b"mailboxes", "next_page_token", b"next_page_token", "served", b"served", "state", b"state", "threads_counted", b"threads_counted"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["mailboxes", b"mailboxes", "next_page_token", b"next_page_token", "served", b"served", "state", b"state", "threads_counted", b"threads_counted", "unread_messages", b"unread_messages"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -920,6 +920,8 @@ class UpdateMembershipsRequest(_message.Message):
     REMOVE_MAILBOX_IDS_FIELD_NUMBER: _builtins.int
     DELETED_FIELD_NUMBER: _builtins.int
     UNCHANGED_SINCE_FIELD_NUMBER: _builtins.int
+    ADD_KEYWORDS_FIELD_NUMBER: _builtins.int
+    REMOVE_KEYWORDS_FIELD_NUMBER: _builtins.int
     account_id: _builtins.str
     request_id: _builtins.bytes
     unchanged_since: _builtins.int
@@ -945,6 +947,15 @@ class UpdateMembershipsRequest(_message.Message):
     def deleted(self) -> _containers.RepeatedCompositeFieldContainer[Global___DeletedMark]:
         """Sets or clears the Deleted flag in these mailboxes, after the additions and removals."""
 
+    @_builtins.property
+    def add_keywords(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Changes keywords in the same atomic step, as in ModifyKeywords (Email/set, RFC 8621 section
+        4.6). If a principal may not change one of them in every resulting mailbox, the call fails with
+        RIGHTS_MISSING. Nodes before 0.7.0 ignore these fields, so send them only at feature level 6.
+        """
+
+    @_builtins.property
+    def remove_keywords(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     def __init__(
         self,
         *,
@@ -956,10 +967,12 @@ class UpdateMembershipsRequest(_message.Message):
         remove_mailbox_ids: _abc.Iterable[_builtins.str] | None = ...,
         deleted: _abc.Iterable[Global___DeletedMark] | None = ...,
         unchanged_since: _builtins.int | None = ...,
+        add_keywords: _abc.Iterable[_builtins.str] | None = ...,
+        remove_keywords: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_unchanged_since", b"_unchanged_since", "messages", b"messages", "unchanged_since", b"unchanged_since", "write_options", b"write_options"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_unchanged_since", b"_unchanged_since", "account_id", b"account_id", "add", b"add", "deleted", b"deleted", "messages", b"messages", "remove_mailbox_ids", b"remove_mailbox_ids", "request_id", b"request_id", "unchanged_since", b"unchanged_since", "write_options", b"write_options"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_unchanged_since", b"_unchanged_since", "account_id", b"account_id", "add", b"add", "add_keywords", b"add_keywords", "deleted", b"deleted", "messages", b"messages", "remove_keywords", b"remove_keywords", "remove_mailbox_ids", b"remove_mailbox_ids", "request_id", b"request_id", "unchanged_since", b"unchanged_since", "write_options", b"write_options"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__unchanged_since: _TypeAlias = _typing.Literal["unchanged_since"]  # noqa: Y015
     _WhichOneofArgType__unchanged_since: _TypeAlias = _typing.Literal["_unchanged_since", b"_unchanged_since"]  # noqa: Y015

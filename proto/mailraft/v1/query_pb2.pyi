@@ -286,6 +286,7 @@ class ListQueryChangesRequest(_message.Message):
     MAX_CHANGES_FIELD_NUMBER: _builtins.int
     VIEW_FIELD_NUMBER: _builtins.int
     INCLUDE_SNIPPETS_FIELD_NUMBER: _builtins.int
+    INCLUDE_THREADS_FIELD_NUMBER: _builtins.int
     account_id: _builtins.str
     since_state: _builtins.str
     """The state of an earlier response of QueryMessages or ListQueryChanges, from any replica. For a
@@ -300,6 +301,10 @@ class ListQueryChangesRequest(_message.Message):
     include_snippets: _builtins.bool
     """See QueryMessagesRequest.include_snippets. If the added rows exceed such a page, the call fails
     with LIMIT_REACHED.
+    """
+    include_threads: _builtins.bool
+    """Also returns removed_thread_ids. A principal needs the right r in the whole account. Nodes
+    before 0.7.0 ignore it.
     """
     @_builtins.property
     def read_options(self) -> _common_pb2.ReadOptions: ...
@@ -317,10 +322,11 @@ class ListQueryChangesRequest(_message.Message):
         max_changes: _builtins.int = ...,
         view: _message_pb2.MessageView.ValueType = ...,
         include_snippets: _builtins.bool = ...,
+        include_threads: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["query", b"query", "read_options", b"read_options"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["account_id", b"account_id", "include_snippets", b"include_snippets", "max_changes", b"max_changes", "query", b"query", "read_options", b"read_options", "since_state", b"since_state", "view", b"view"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["account_id", b"account_id", "include_snippets", b"include_snippets", "include_threads", b"include_threads", "max_changes", b"max_changes", "query", b"query", "read_options", b"read_options", "since_state", b"since_state", "view", b"view"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -339,6 +345,7 @@ class ListQueryChangesResponse(_message.Message):
     REMOVED_IDS_FIELD_NUMBER: _builtins.int
     ADDED_FIELD_NUMBER: _builtins.int
     TOTAL_FIELD_NUMBER: _builtins.int
+    REMOVED_THREAD_IDS_FIELD_NUMBER: _builtins.int
     state: _builtins.str
     total: _builtins.int
     """The number of rows in the new list."""
@@ -352,6 +359,10 @@ class ListQueryChangesResponse(_message.Message):
     def added(self) -> _containers.RepeatedCompositeFieldContainer[Global___QueryRow]:
         """In ascending order of their positions in the new list."""
 
+    @_builtins.property
+    def removed_thread_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """With include_threads: the thread that each of removed_ids had at since_state."""
+
     def __init__(
         self,
         *,
@@ -360,10 +371,11 @@ class ListQueryChangesResponse(_message.Message):
         removed_ids: _abc.Iterable[_builtins.str] | None = ...,
         added: _abc.Iterable[Global___QueryRow] | None = ...,
         total: _builtins.int = ...,
+        removed_thread_ids: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["served", b"served"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["added", b"added", "removed_ids", b"removed_ids", "served", b"served", "state", b"state", "total", b"total"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["added", b"added", "removed_ids", b"removed_ids", "removed_thread_ids", b"removed_thread_ids", "served", b"served", "state", b"state", "total", b"total"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

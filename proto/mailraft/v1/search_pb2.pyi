@@ -90,6 +90,12 @@ class _SortPropertyEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_SortProp
     4.4.2).
     """
     SORT_PROPERTY_TO: _SortProperty.ValueType  # 7
+    SORT_PROPERTY_HAS_KEYWORD: _SortProperty.ValueType  # 8
+    """Whether the message, all messages of its thread, or any of them has SortKey.keyword. False
+    sorts first. These require feature level 6, and SearchMessages fails with FILTER_UNSUPPORTED.
+    """
+    SORT_PROPERTY_ALL_IN_THREAD_HAVE_KEYWORD: _SortProperty.ValueType  # 9
+    SORT_PROPERTY_SOME_IN_THREAD_HAVE_KEYWORD: _SortProperty.ValueType  # 10
 
 class SortProperty(_SortProperty, metaclass=_SortPropertyEnumTypeWrapper): ...
 
@@ -107,6 +113,12 @@ SORT_PROPERTY_FROM: SortProperty.ValueType  # 6
 4.4.2).
 """
 SORT_PROPERTY_TO: SortProperty.ValueType  # 7
+SORT_PROPERTY_HAS_KEYWORD: SortProperty.ValueType  # 8
+"""Whether the message, all messages of its thread, or any of them has SortKey.keyword. False
+sorts first. These require feature level 6, and SearchMessages fails with FILTER_UNSUPPORTED.
+"""
+SORT_PROPERTY_ALL_IN_THREAD_HAVE_KEYWORD: SortProperty.ValueType  # 9
+SORT_PROPERTY_SOME_IN_THREAD_HAVE_KEYWORD: SortProperty.ValueType  # 10
 Global___SortProperty: _TypeAlias = SortProperty  # noqa: Y015
 
 @_typing.final
@@ -435,17 +447,21 @@ class SortKey(_message.Message):
 
     PROPERTY_FIELD_NUMBER: _builtins.int
     DESCENDING_FIELD_NUMBER: _builtins.int
+    KEYWORD_FIELD_NUMBER: _builtins.int
     property: Global___SortProperty.ValueType
     descending: _builtins.bool
+    keyword: _builtins.str
+    """Required for the properties that test a keyword, and otherwise ignored."""
     def __init__(
         self,
         *,
         property: Global___SortProperty.ValueType = ...,
         descending: _builtins.bool = ...,
+        keyword: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["descending", b"descending", "property", b"property"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["descending", b"descending", "keyword", b"keyword", "property", b"property"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -60,7 +60,9 @@ def make_query(rng, model):
         each for each in pb.SortProperty.values()[1:] if scope < 0.7 or each != pb.SORT_PROPERTY_UID
     ]
     for name in rng.sample(names, rng.choice((0, 1, 1, 1, 2, 4))):
-        query.sort.add(property=name, descending=rng.random() < 0.5)
+        key = query.sort.add(property=name, descending=rng.random() < 0.5)
+        if name >= pb.SORT_PROPERTY_HAS_KEYWORD:
+            key.keyword = rng.choice(KEYWORDS)
     return query
 
 

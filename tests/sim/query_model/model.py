@@ -95,7 +95,7 @@ class AccountModel:
             and self._matches(query.filter, each, named)
         ]
         rows, seen, ids = [], set(), {each.id for each in matches}
-        for each in _sort(matches, query.sort, mailbox):
+        for each in _sort(matches, query.sort, mailbox, self._matches):
             if not query.collapse_threads:
                 rows.append(query_pb2.QueryRow(position=len(rows), message=each))
             elif each.thread_id not in seen:
@@ -196,7 +196,7 @@ class AccountModel:
         }[kind]()
 
 
-def _sort(messages, sort, mailbox):
+def _sort(messages, sort, mailbox, matches):
     """Sort messages that are in the order in which they were stored."""
     keys = [(each.property, each.descending) for each in sort] or [
         (pb.SORT_PROPERTY_RECEIVED_TIME, True)
@@ -206,8 +206,16 @@ def _sort(messages, sort, mailbox):
             keys.append((pb.SORT_PROPERTY_UID, keys[0][1]))
         elif keys[0][1]:
             messages = messages[::-1]
+    keywords = {each.property: each.keyword for each in sort}
     for name, descending in reversed(keys):
-        values = {each.id: _get_value(each, name, mailbox, 128 // len(keys)) for each in messages}
+        if keywords.get(name):
+            kind = pb.SortProperty.Name(name).removeprefix("SORT_PROPERTY_").lower()
+            condition = pb.MessageFilter(**{kind: keywords[name]})
+            values = {each.id: matches(condition, each, "") for each in messages}
+        else:
+            values = {
+                each.id: _get_value(each, name, mailbox, 128 // len(keys)) for each in messages
+            }
         messages = sorted(messages, key=lambda each: values[each.id], reverse=descending)
     return messages
 

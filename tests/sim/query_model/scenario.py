@@ -150,6 +150,8 @@ class QueryScenario:
         """Check that a search has the same order, whichever of its pages come from the index."""
         if query.mailbox_role or (expected := self.model.list_rows(query)) is None:
             return
+        if any(each.keyword for each in query.sort):
+            return
         request = search_pb2.SearchMessagesRequest(
             account_id=self.account,
             read_options=CURRENT,

@@ -1450,6 +1450,8 @@ class UpdateMemberships(_message.Message):
     DELETED_FIELD_NUMBER: _builtins.int
     UNCHANGED_SINCE_FIELD_NUMBER: _builtins.int
     IF_IN_STATE_FIELD_NUMBER: _builtins.int
+    ADD_KEYWORDS_FIELD_NUMBER: _builtins.int
+    REMOVE_KEYWORDS_FIELD_NUMBER: _builtins.int
     account_id: _builtins.str
     unchanged_since: _builtins.int
     @_builtins.property
@@ -1462,6 +1464,10 @@ class UpdateMemberships(_message.Message):
     def deleted(self) -> _containers.RepeatedCompositeFieldContainer[Global___DeletedMark]: ...
     @_builtins.property
     def if_in_state(self) -> Global___AccountState: ...
+    @_builtins.property
+    def add_keywords(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    @_builtins.property
+    def remove_keywords(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     def __init__(
         self,
         *,
@@ -1472,10 +1478,12 @@ class UpdateMemberships(_message.Message):
         deleted: _abc.Iterable[Global___DeletedMark] | None = ...,
         unchanged_since: _builtins.int | None = ...,
         if_in_state: Global___AccountState | None = ...,
+        add_keywords: _abc.Iterable[_builtins.str] | None = ...,
+        remove_keywords: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_unchanged_since", b"_unchanged_since", "if_in_state", b"if_in_state", "messages", b"messages", "unchanged_since", b"unchanged_since"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_unchanged_since", b"_unchanged_since", "account_id", b"account_id", "add", b"add", "deleted", b"deleted", "if_in_state", b"if_in_state", "messages", b"messages", "remove", b"remove", "unchanged_since", b"unchanged_since"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_unchanged_since", b"_unchanged_since", "account_id", b"account_id", "add", b"add", "add_keywords", b"add_keywords", "deleted", b"deleted", "if_in_state", b"if_in_state", "messages", b"messages", "remove", b"remove", "remove_keywords", b"remove_keywords", "unchanged_since", b"unchanged_since"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__unchanged_since: _TypeAlias = _typing.Literal["unchanged_since"]  # noqa: Y015
     _WhichOneofArgType__unchanged_since: _TypeAlias = _typing.Literal["_unchanged_since", b"_unchanged_since"]  # noqa: Y015
