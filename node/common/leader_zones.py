@@ -11,12 +11,15 @@ _ACTIVE_STATES = (cluster_pb2.NODE_STATE_UNSPECIFIED, cluster_pb2.NODE_STATE_ACT
 
 
 def list_preferred_nodes(cluster_map: cluster_pb2.ClusterMap) -> frozenset[int]:
-    """Return the active nodes of the leader zones, except for witnesses."""
+    """Return the active nodes of the leader zones, except for those that never lead a shard."""
     zones = set(cluster_map.policy.leader_zones)
     return frozenset(
         node.id
         for node in cluster_map.nodes
-        if node.zone in zones and node.state in _ACTIVE_STATES and not node.witness
+        if node.zone in zones
+        and node.state in _ACTIVE_STATES
+        and node.weight_milli
+        and not node.witness
     )
 
 
