@@ -7,16 +7,18 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from prometheus_client import REGISTRY, CollectorRegistry
 
 from mailraft.accounts.addresses.delimiter import RecipientDelimiter
+from mailraft.accounts.addresses.resolver import AddressResolver
 from mailraft.accounts.domains.cache import DomainCache
 from mailraft.accounts.domains.published import publish_settings
 from mailraft.accounts.domains.table import AddressOverrides
 from mailraft.accounts.queue.entries import MOVE_KIND
 from mailraft.accounts.shares.senders import list_delegated_senders
+from mailraft.accounts.submissions.acceptance import Submitter
 from mailraft.accounts.submissions.senders import SenderRules
 from mailraft.client import AsyncClient, MailraftError
 from mailraft.gateway.auth.identity import create_resolver
@@ -39,6 +41,7 @@ from mailraft.gateway.grpc.submissions import SubmissionServicer
 from mailraft.gateway.imap.server import ImapServer
 from mailraft.gateway.imap.settings import ImapOptions, ImapSettings
 from mailraft.gateway.imap.sharing.pending_moves import PendingMoveHandler
+from mailraft.gateway.jmap.settings import JmapOptions
 from mailraft.gateway.learning.rspamd import RspamdEndpoint
 from mailraft.gateway.learning.service import SpamLearning
 from mailraft.gateway.listeners.group import ListenerGroup
@@ -64,6 +67,9 @@ from mailraft.gateway.readiness import ReadinessProbe
 from mailraft.gateway.sessions.registry import SessionRegistry
 from mailraft.gateway.sessions.service import SessionControl
 from mailraft.v1.session_pb2 import GatewayDelivery
+
+if TYPE_CHECKING:
+    from mailraft.gateway.jmap.server import JmapServer
 
 PROBE_INTERVAL_S: Final = 5.0  # The interval between readiness probes.
 DOMAINS_INTERVAL_S: Final = 1.0
@@ -125,6 +131,7 @@ class GatewayOptions:
     share_across_domains: bool | None = None  # None selects the stored policy.
     publish_address_settings: bool = False
     grpc: GrpcOptions | None = None
+    jmap: JmapOptions = field(default_factory=JmapOptions)
 
     def get_imap_options(self) -> ImapOptions:
         """Return the options of IMAP. Raises ValueError if they are given in both ways."""
@@ -175,6 +182,7 @@ class Gateway:
         self._domain_tasks: list[asyncio.Task[None]] = []
         self._learning: SpamLearning | None = None
         self._imap_server: ImapServer | None = None
+        self._jmap_server: JmapServer | None = None
         self._metrics = GatewayMetrics(options.registry)
         self._imap, self._managesieve = (
             options.get_imap_options(),
@@ -184,6 +192,7 @@ class Gateway:
             "imap": self._imap.connections_max,
             "managesieve": self._managesieve.connections_max,
             "pop3": options.pop3.connections_max,
+            "jmap": options.jmap.connections_max,
             "mta": options.connections_max,
         }
         tls = options.tls.context if options.tls is not None else None
@@ -305,6 +314,7 @@ class Gateway:
             "lmtp": (options.lmtp, lmtp.serve),
             "postfix_maps": (options.postfix_maps, maps.serve),
             "postfix_sasl": (options.postfix_sasl, SaslServer(logins).serve),
+            **self._create_jmap_listeners(logins, addresses),
             "postfix_policy": (options.postfix_policy, policy.serve),
         }
         bound_addresses = dict(await self._listeners.open(listeners))
@@ -339,6 +349,33 @@ class Gateway:
             publishing = publish_settings(self._client, self._domains.table.overrides)
             self._domain_tasks.append(asyncio.create_task(publishing))
         return bound_addresses
+
+    def _create_jmap_listeners(
+        self, logins: LoginManager, addresses: AddressResolver
+    ) -> dict[str, tuple[str, ConnectionHandler]]:
+        options = self._options.jmap
+        if not options.address and not options.tls_address:
+            return {}
+        # The server needs aiohttp, which is optional.
+        from mailraft.gateway.jmap.core.user import JmapServices  # noqa: PLC0415
+        from mailraft.gateway.jmap.server import JmapServer  # noqa: PLC0415
+
+        has_relay = self._outbox.has_relay
+        services = JmapServices(
+            self._client,
+            logins,
+            addresses,
+            Submitter(self._client, addresses, self._queue.notify, has_relay=has_relay),
+            self._learning.recorder if self._learning else None,
+            str(self._filtering.time_zone),
+            self._imap.default_mailboxes,
+        )
+        server = JmapServer(services, options, self._sessions, self._spools, self._metrics)
+        self._jmap_server = server
+        return {
+            "jmaps": (options.tls_address, server.serve),
+            "jmap": (options.address, server.serve),
+        }
 
     def checks(self) -> Mapping[str, str]:
         """Return the failure reason of each readiness check by name, or "" for a check that
@@ -384,11 +421,15 @@ class Gateway:
         for task in self._domain_tasks:
             task.cancel()
         queue_stopped = asyncio.create_task(self._queue.stop(grace_s))
+        if self._jmap_server is not None:
+            self._jmap_server.drain()
         closing = [self._listeners.close(grace_s)]
         if self._grpc is not None:
             closing.append(self._grpc.stop(grace_s))
         await asyncio.gather(*closing)
         await queue_stopped
+        if self._jmap_server is not None:
+            await self._jmap_server.close()
         if self._learning is not None:
             await self._learning.close()
         self._filter.close()

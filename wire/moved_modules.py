@@ -542,6 +542,7 @@ MOVED_MODULES = {
     "router.tunnel": "router.aio.tunnel",
     "router.uploads": "router.aio.uploads",
     "router.watch": "router.aio.watch",
+    "web.core.peers": "gateway.listeners.forwarded",
     "wire._error_base": "wire.errors",
     "wire.access": "wire.server.access",
     "wire.accounts": "wire.server.account_scope",

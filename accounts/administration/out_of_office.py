@@ -179,15 +179,15 @@ async def _read(client: AsyncClient, account: Account) -> _StoredReply:
 
 def _apply(change: ReplyChange, old: OutOfOfficeReply) -> OutOfOfficeReply:
     """Return a reply with the changed values. Raises InvalidValueError."""
-    text_body = _parse_text(change.text_body, old.text_body, "text_body", BODY_MAX_CHARS)
+    text_body = parse_text(change.text_body, old.text_body, "text_body", BODY_MAX_CHARS)
     # Most senders would still see the old HTML after a change of the text alone.
     old_html = old.html_body if text_body == old.text_body else ""
     reply = replace(
         _apply_days(change, old),
         is_enabled=old.is_enabled if change.is_enabled is None else change.is_enabled,
-        subject=_parse_text(change.subject, old.subject, "subject", SUBJECT_MAX_CHARS),
+        subject=parse_text(change.subject, old.subject, "subject", SUBJECT_MAX_CHARS),
         text_body=text_body,
-        html_body=_parse_text(change.html_body, old_html, "html_body", BODY_MAX_CHARS),
+        html_body=parse_text(change.html_body, old_html, "html_body", BODY_MAX_CHARS),
     )
     if change.subject and "\n" in reply.subject:
         raise InvalidValueError("the subject must be one line", "subject")
@@ -234,7 +234,8 @@ def _parse_day(typed: str | None, old: date | None, field: str, today: date) -> 
         return dates.parse_day(typed, today) if typed.strip() else None
 
 
-def _parse_text(typed: str | None, old: str, field: str, max_chars: int) -> str:
+def parse_text(typed: str | None, old: str, field: str, max_chars: int) -> str:
+    """Return a new subject or body, or the old one for None. Raises InvalidValueError."""
     if typed is None:
         return old
     text = re.sub(r"\r\n?", "\n", typed).strip()

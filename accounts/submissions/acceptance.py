@@ -9,9 +9,10 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import replace
 from functools import partial
-from typing import Final
+from typing import Final, NamedTuple, TypeVar
 from weakref import WeakValueDictionary
 
 from mailraft.accounts.addresses.resolver import AddressResolver
@@ -24,7 +25,7 @@ from mailraft.accounts.queue.entries import (
     now_ms,
 )
 from mailraft.accounts.submissions import history, records, status
-from mailraft.accounts.submissions.access import AccountAccess
+from mailraft.accounts.submissions.access import AccountAccess, call_store
 from mailraft.accounts.submissions.attachments import collect_chunks
 from mailraft.accounts.submissions.composing import compose
 from mailraft.accounts.submissions.copies import mark_original
@@ -45,7 +46,7 @@ from mailraft.client import (
     errors,
 )
 from mailraft.client.documents import build_changes
-from mailraft.v1 import change_pb2, common_pb2, delivery_pb2
+from mailraft.v1 import change_pb2, common_pb2, delivery_pb2, document_pb2
 from mailraft.v1 import submission_pb2 as pb
 from mailraft.v1.compose_pb2 import MessageFields
 from mailraft.wire.request_ids import check_request_id
@@ -55,6 +56,14 @@ SCHEDULE_MAX_DAYS: Final = 366
 CONCURRENT_SENDS_MAX: Final = 32  # This limit applies to each account.
 _YEAR_2000_MS: Final = 946_684_800_000
 _DATE_TOLERANCE_MS: Final = 300_000
+_T = TypeVar("_T")
+
+
+class SubmittedEmail(NamedTuple):
+    """The JMAP IDs of a stored message that is sent, and of its sender (RFC 8621 section 7)."""
+
+    email_id: str
+    identity_id: str
 
 
 class Submitter:
@@ -79,20 +88,24 @@ class Submitter:
         self._counters: WeakValueDictionary[tuple[str, str], SendingCounter] = WeakValueDictionary()
 
     async def send(
-        self, request: pb.SendMessageRequest, scope: AccountScope = ALL
+        self,
+        request: pb.SendMessageRequest,
+        scope: AccountScope = ALL,
+        email: SubmittedEmail | None = None,
     ) -> pb.SendMessageResponse:
         """Accept a message, or return the submission that an earlier attempt has created.
 
-        The caller may use only the addresses within `scope`.
+        The caller may use only the addresses within `scope`. With `email`, the caller files the
+        message and marks its original, so no message is stored or changed.
         """
         _check_request(request)
         # If a whole burst advanced in step, all of its calls would miss their deadline together.
         slots = self._slots.setdefault(request.account_id, asyncio.Semaphore(CONCURRENT_SENDS_MAX))
         async with slots:
-            return await self._send(request, scope)
+            return await self._send(request, scope, email)
 
     async def _send(
-        self, request: pb.SendMessageRequest, scope: AccountScope
+        self, request: pb.SendMessageRequest, scope: AccountScope, email: SubmittedEmail | None
     ) -> pb.SendMessageResponse:
         access = await AccountAccess.open(self._client, request.account_id, request.write_options)
         await access.check_in_use()
@@ -103,7 +116,7 @@ class Submitter:
         if repeated := await self._find_accepted(access, request, fingerprint):
             return repeated
         try:
-            return await self._accept(access, request, fingerprint, scope)
+            return await self._accept(access, request, fingerprint, scope, email)
         except errors.CommitUnknownError:
             raise
         except errors.MailraftError:
@@ -140,6 +153,7 @@ class Submitter:
         request: pb.SendMessageRequest,
         fingerprint: str,
         scope: AccountScope,
+        email: SubmittedEmail | None,
     ) -> pb.SendMessageResponse:
         if not await access.has_send_as():
             raise errors.SenderNotAllowedError("the principal lacks send_as in this account")
@@ -169,6 +183,8 @@ class Submitter:
             await rules.check_scope(access.account_id, record, scope)
         if not self._has_relay:
             record = await refuse_remote_recipients(self._client, self._resolver, record)
+        if email is not None:
+            return await self._queue_without_copy(access, request, record, message, email)
         response = await self._store(access, request, record, message)
         copy = response.messages[0]
         if message.has_parent or request.fields.HasField("original"):
@@ -227,8 +243,7 @@ class Submitter:
         )
         item.keywords.append("$seen")
         item.internal_time_ms = record.created_ms
-        key = (access.account_id, access.account.incarnation)
-        counter = self._counters.setdefault(key, SendingCounter())
+        counter = self._get_counter(access)
         append = delivery_pb2.AppendMessagesRequest(
             account_id=access.account_id,
             request_id=request.request_id,
@@ -237,11 +252,62 @@ class Submitter:
             cause=change_pb2.CHANGE_CAUSE_SENT,
             replace_message_id=draft_id,
         )
+
+        async def write(changes: Sequence[DocumentChange]) -> delivery_pb2.AppendMessagesResponse:
+            del append.document_changes[:]
+            append.document_changes.extend(build_changes(changes))
+            return await access.append(access.mail, append, MailboxRole.SENT)
+
+        return await self._commit(access, record, message, write)
+
+    async def _queue_without_copy(
+        self,
+        access: AccountAccess,
+        request: pb.SendMessageRequest,
+        record: SubmissionRecord,
+        message: PreparedMessage,
+        email: SubmittedEmail,
+    ) -> pb.SendMessageResponse:
+        record = replace(
+            record,
+            identity_id=email.identity_id,
+            email_id=email.email_id,
+            email_incarnation=access.account.incarnation,
+        )
+        options = await access.build_write_options(request.write_options)
+
+        async def write(changes: Sequence[DocumentChange]) -> pb.SendMessageResponse:
+            documents = document_pb2.WriteDocumentsRequest(
+                account_id=access.account_id,
+                request_id=request.request_id,
+                write_options=options,
+                changes=build_changes(changes),
+            )
+            written = await call_store(access.store, documents)
+            return pb.SendMessageResponse(
+                state=written.state, served=written.served, submission=status.format_record(record)
+            )
+
+        return await self._commit(access, record, message, write)
+
+    def _get_counter(self, access: AccountAccess) -> SendingCounter:
+        key = (access.account_id, access.account.incarnation)
+        return self._counters.setdefault(key, SendingCounter())
+
+    async def _commit(
+        self,
+        access: AccountAccess,
+        record: SubmissionRecord,
+        message: PreparedMessage,
+        write_changes: Callable[[Sequence[DocumentChange]], Awaitable[_T]],
+    ) -> _T:
+        """Write the record, the queue entry and the counts of a submission in one step."""
+        counter = self._get_counter(access)
         kind = SUBMIT_KIND if self._has_relay else LOCAL_SUBMIT_KIND
         ref = EntryRef(access.account_id, access.account.incarnation, kind, record.submission_id)
         changes: list[DocumentChange] = [records.build_put(record), records.build_index_put(record)]
         changes += await prepare_entry(access.store, ref, record, message)
-        write = partial(_write, access, append, changes)
+        write = partial(_write, write_changes, changes)
         try:
             response = await counter.commit(access, record, write)
         except errors.LimitReachedError as error:
@@ -255,16 +321,13 @@ class Submitter:
 
 
 async def _write(
-    access: AccountAccess,
-    append: delivery_pb2.AppendMessagesRequest,
+    write_changes: Callable[[Sequence[DocumentChange]], Awaitable[_T]],
     changes: Sequence[DocumentChange],
     counts: Sequence[PutDocument],
-) -> delivery_pb2.AppendMessagesResponse:
+) -> _T:
     """Make the write that accepts a submission. Raises EtagMismatchError if the counts changed."""
-    del append.document_changes[:]
-    append.document_changes.extend(build_changes([*changes, *counts]))
     try:
-        return await access.append(access.mail, append, MailboxRole.SENT)
+        return await write_changes([*changes, *counts])
     except errors.EtagMismatchError as error:
         if error.metadata.get("document") == USAGE_DOCUMENT:
             raise

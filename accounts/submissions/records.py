@@ -76,6 +76,10 @@ class SubmissionRecord:
     # These values are set if a principal other than the owner has submitted the mail.
     delegate_id: str = ""
     delegate_incarnation: str = ""
+    # These values are set if a JMAP client has submitted a stored message, which has no Sent copy.
+    identity_id: str = ""
+    email_id: str = ""
+    email_incarnation: str = ""  # In any other incarnation, email_id names another message.
     etag: str = ""
 
     @property

@@ -62,7 +62,8 @@ class SenderRules:
             if refused := users.difference(senders):
                 raise errors.SenderNotAllowedError(
                     f"{min(refused)} may not send from <{address}>, which is neither one of its "
-                    "addresses nor one for which it has send-as"
+                    "addresses nor one for which it has send-as",
+                    metadata={"sender": "header" if address in record.authors else "envelope"},
                 )
         domains = (MailAddress.parse(each).domain for each in addresses)
         if any(map(table.is_suspended, domains)) or any(map(table.is_account_suspended, users)):

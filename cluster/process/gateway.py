@@ -89,6 +89,7 @@ class GatewayProcess:
             imap_options=settings.build_imap_options(),
             managesieve_options=settings.build_managesieve_options(),
             pop3=settings.build_pop3_options(),
+            jmap=settings.build_jmap_options(),
             name=settings.name,
             domains=settings.domains,
             share_across_domains=settings.get_sharing_override(),

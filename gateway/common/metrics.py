@@ -93,6 +93,12 @@ class GatewayMetrics:
             "command",
             "outcome",
         )
+        self.jmap_calls = create_counter(
+            "jmap_calls",
+            "JMAP method calls by name and result: ok, or the type of the error.",
+            "method",
+            "outcome",
+        )
         self.pop3_commands = create_counter(
             "pop3_commands",
             "POP3 commands by name and result: OK, ERR or UNAVAILABLE.",

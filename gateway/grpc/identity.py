@@ -81,7 +81,6 @@ class IdentityServicer:
         return pb.ResolveUserResponse(user=await self._describe(user, call))
 
     async def _describe(self, user: AuthenticatedUser, call: GatewayCall) -> pb.User:
-        # The role of a gateway may not search for the aliases of a user.
         reader = ProfileReader(
             self._client,
             call.caller_client,

@@ -22,6 +22,9 @@ class ListenerKind:
 
 
 _IMAP_BUSY: Final = b"* BYE [UNAVAILABLE] Too many connections\r\n"
+_HTTP_BUSY: Final = (
+    b"HTTP/1.1 503 Too many connections\r\nContent-Length: 0\r\nConnection: close\r\n\r\n"
+)
 _POP3_BUSY: Final = b"-ERR [SYS/TEMP] Too many connections\r\n"
 
 LISTENER_KINDS: Final[Mapping[str, ListenerKind]] = {
@@ -30,6 +33,8 @@ LISTENER_KINDS: Final[Mapping[str, ListenerKind]] = {
     "pop3": ListenerKind("pop3", _POP3_BUSY),
     "pop3s": ListenerKind("pop3", _POP3_BUSY, implicit_tls=True),
     "managesieve": ListenerKind("managesieve", b'BYE (TRYLATER) "Too many connections"\r\n'),
+    "jmap": ListenerKind("jmap", _HTTP_BUSY),
+    "jmaps": ListenerKind("jmap", _HTTP_BUSY, implicit_tls=True),
     "lmtp": ListenerKind("mta", b"421 4.3.2 too many connections\r\n"),
     "postfix_maps": ListenerKind("mta"),
     "postfix_sasl": ListenerKind("mta"),

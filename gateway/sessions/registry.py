@@ -28,7 +28,7 @@ class ClientSession:
     """
 
     user: AuthenticatedUser
-    protocol: str  # This is "imap", "pop3" or "managesieve".
+    protocol: str  # This is "imap", "jmap", "pop3" or "managesieve".
     address: str  # This is the client's IP address, or "local" for a Unix socket.
     number: int  # Later sessions of a gateway have higher numbers.
     _task: asyncio.Task[object]

@@ -45,6 +45,19 @@ def format_text_part(content_type: str, content: bytes) -> bytes:
     return fields + format_field("Content-Transfer-Encoding", encoding) + b"\r\n" + body
 
 
+def encode_exact_text(text: str) -> tuple[str, bytes]:
+    """Return the transfer encoding and the bytes of a text, without adding a final line break."""
+    body = normalize_lines(text.encode())
+    has_line_end = text.endswith(("\n", "\r"))
+    if has_line_end and body.isascii() and not has_long_line(body):
+        return "7bit", body
+    if has_line_end:
+        return "quoted-printable", binascii.b2a_qp(body)
+    # SMTP needs a line end, so it is a soft one. The placeholder keeps a column free for that.
+    encoded = binascii.b2a_qp(body.removesuffix(b"\r\n") + b"x\r\n")
+    return "quoted-printable", encoded.removesuffix(b"x\r\n") + b"=\r\n"
+
+
 def format_body(text: str, html: str, files: Sequence[AttachedFile]) -> bytes:
     """Return the content fields and the body of a message. Equal input gives equal bytes."""
     alternatives = []
@@ -64,13 +77,19 @@ def _combine(subtype: str, parts: Sequence[bytes], **parameters: str) -> bytes:
     """Return a multipart of several parts, or the only part itself."""
     if len(parts) == 1:
         return parts[0]
+    return format_multipart(f"multipart/{subtype}", parts, parameters)
+
+
+def format_multipart(
+    media_type: str, parts: Sequence[bytes], parameters: Mapping[str, str]
+) -> bytes:
+    """Return the content fields and the body of a multipart."""
     # No part can contain a hash of itself, so nothing in a part can end it.
     digest = hashlib.sha256()
     for part in parts:
         digest.update(part)
     boundary = f"=_{digest.hexdigest()[:40]}"
-    parameters["boundary"] = boundary
-    pieces = [format_mime_field("Content-Type", f"multipart/{subtype}", parameters)]
+    pieces = [format_mime_field("Content-Type", media_type, {**parameters, "boundary": boundary})]
     if not all(part.isascii() for part in parts):
         pieces.append(format_field("Content-Transfer-Encoding", "8bit"))
     for part in parts:
@@ -81,7 +100,7 @@ def _combine(subtype: str, parts: Sequence[bytes], **parameters: str) -> bytes:
 
 
 def _format_file(file: AttachedFile, disposition: str) -> bytes:
-    media_type, encoding, body = _encode_file(file)
+    media_type, encoding, body = encode_file(file)
     type_parameters = dict(file.parameters)
     disposition_parameters = {}
     if file.name:
@@ -97,7 +116,7 @@ def _format_file(file: AttachedFile, disposition: str) -> bytes:
     return b"".join([*pieces, b"\r\n", body])
 
 
-def _encode_file(file: AttachedFile) -> tuple[str, str, bytes]:
+def encode_file(file: AttachedFile) -> tuple[str, str, bytes]:
     """Return the media type, the transfer encoding and the encoded bytes of a file."""
     if not file.media_type.startswith("message/"):
         return file.media_type, "base64", _encode_base64(file.data)

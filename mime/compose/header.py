@@ -97,11 +97,16 @@ def format_address(named: NamedAddress) -> str:
     name = remove_controls(named.name)
     if not name:
         return f"<{named.address}>"
+    return f"{format_phrase(name)} <{named.address}>"
+
+
+def format_phrase(name: str) -> str:
+    """Return the name of a person or a group, which must have no control characters."""
     if _needs_encoding(name):
         # This is one word even beyond the 75 characters of RFC 2047. Parsers accept that, whereas
         # Python's puts a space between adjacent encoded words of a name.
-        return f"{Charset('utf-8').header_encode(name)} <{named.address}>"
-    return f"{_quote_string(name)} <{named.address}>"
+        return Charset("utf-8").header_encode(name)
+    return _quote_string(name)
 
 
 def _quote_string(text: str) -> str:

@@ -6,33 +6,25 @@ import asyncio
 import logging
 import socket
 from contextlib import ExitStack, suppress
-from typing import Final, cast
+from typing import Final
 
 from aiohttp import web
-from aiohttp.http import HttpProcessingError
 
 from mailraft.gateway.auth.throttle import get_network
 from mailraft.gateway.common.connection_limit import ConnectionLimit
+from mailraft.gateway.listeners.forwarded import is_trusted_proxy
+from mailraft.gateway.listeners.http import TimedHttpConnection
 from mailraft.gateway.listeners.sockets import BACKLOG
 from mailraft.web.core.metrics import WebMetrics
 from mailraft.web.core.options import WebOptions
-from mailraft.web.core.peers import is_trusted_proxy
 
 CONNECTIONS_PER_NETWORK_MAX: Final = 100
-HEADER_FIELDS_MAX: Final = 64
 # Within this time, a client must read the previous response and send a complete request header.
 IDLE_TIMEOUT_S: Final = 30.0
 HANDSHAKE_TIMEOUT_S: Final = 10.0
 _ACCEPT_RETRY_S: Final = 1.0
 
 log = logging.getLogger(__name__)
-# aiohttp logs a malformed request with its offending line, which can contain a cookie or a token.
-log.addFilter(
-    lambda record: (
-        not record.exc_info
-        or not isinstance(record.exc_info[1], HttpProcessingError | web.RequestPayloadError)
-    )
-)
 
 
 class HttpListener:
@@ -97,7 +89,8 @@ class HttpListener:
                 accepted.close()
                 return
             cleanup.enter_context(self._metrics.connections.track_inprogress())
-            connection, tls = TimedHttpConnection(self._server), self._options.tls
+            connection = TimedHttpConnection(self._server, IDLE_TIMEOUT_S)
+            tls = self._options.tls
             cleanup.callback(connection.abort)
             await self._loop.connect_accepted_socket(
                 lambda: connection,
@@ -106,53 +99,6 @@ class HttpListener:
                 ssl_handshake_timeout=HANDSHAKE_TIMEOUT_S if tls else None,
             )
             await connection.closed.wait()
-
-
-class TimedHttpConnection(web.RequestHandler):
-    """An HTTP connection that is closed when its client is idle or slow between requests."""
-
-    def __init__(self, server: web.Server) -> None:
-        super().__init__(
-            server,
-            loop=asyncio.get_running_loop(),
-            # A path can contain an account name or a one-time link.
-            access_log=None,  # type: ignore[arg-type]
-            logger=log,
-            auto_decompress=False,
-            max_headers=HEADER_FIELDS_MAX,
-        )
-        self.closed = asyncio.Event()
-        # aiohttp forgets its transport while that still waits for the client to read.
-        self._open_transport: asyncio.Transport | None = None
-        self._idle_timer: asyncio.TimerHandle | None = None
-
-    def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        self._open_transport = cast(asyncio.Transport, transport)
-        self.start_idle_timer()
-        super().connection_made(transport)
-
-    def connection_lost(self, exc: BaseException | None) -> None:
-        self._open_transport = None
-        self.stop_idle_timer()
-        self.closed.set()
-        super().connection_lost(exc)
-
-    def start_idle_timer(self) -> None:
-        """Close the connection unless its next request arrives in time."""
-        if self._open_transport is not None:
-            self._idle_timer = asyncio.get_running_loop().call_later(IDLE_TIMEOUT_S, self.abort)
-
-    def stop_idle_timer(self) -> None:
-        """Keep the connection open while a request is served."""
-        if self._idle_timer is not None:
-            self._idle_timer.cancel()
-
-    def abort(self) -> None:
-        """Close the connection without waiting for the client."""
-        if self._open_transport is not None:
-            # Python 3.11 raises this error if a TLS transport has been closed twice.
-            with suppress(AttributeError):
-                self._open_transport.abort()
 
 
 def _bind(host: str, port: int) -> socket.socket:

@@ -18,11 +18,12 @@ from multidict import MultiDict
 
 from mailraft.gateway.auth.throttle import TRACKED_KEYS_MAX, get_network
 from mailraft.gateway.common.connection_limit import ConnectionLimit
+from mailraft.gateway.listeners.forwarded import find_client_address
+from mailraft.gateway.listeners.http import TimedHttpConnection
 from mailraft.web.core.authentication import authenticate_session, authenticate_token
-from mailraft.web.core.connections import CONNECTIONS_PER_NETWORK_MAX, TimedHttpConnection
+from mailraft.web.core.connections import CONNECTIONS_PER_NETWORK_MAX
 from mailraft.web.core.context import WebContext
 from mailraft.web.core.errors import WebError, convert_error
-from mailraft.web.core.peers import find_client_address
 from mailraft.web.core.routes import RouteAccess, WebRoute, WebRoutes
 from mailraft.web.core.services import WebServices
 from mailraft.wire.memory import process_budget

@@ -2,38 +2,24 @@
 
 from __future__ import annotations
 
-import re
 from pathlib import Path
-from typing import Annotated, Self
+from typing import Self
 from urllib.parse import urlsplit
 
-from pydantic import AfterValidator, Field, model_validator
+from pydantic import Field, model_validator
 
 from mailraft.cluster.control.topology.addresses import is_loopback
 from mailraft.cluster.process.settings.fields import Domain, SettingsTable, TcpListenerAddress
 from mailraft.cluster.process.settings.gateway.general import FrontendSettings
-from mailraft.cluster.process.settings.gateway.listeners import TrustedNetwork
+from mailraft.cluster.process.settings.gateway.listeners import (
+    HTTP_PORTS,
+    HttpOrigin,
+    TrustedNetwork,
+)
 from mailraft.cluster.process.settings.gateway.logins import LoginBackendSettings
 from mailraft.cluster.process.settings.gateway.mail_log import MailLogSettings
 from mailraft.cluster.process.settings.gateway.tls import TlsSettings
 from mailraft.web.endpoints import EndpointTls, MailEndpoint, MailEndpoints, MailProtocol
-
-_ORIGIN = re.compile(r"(https?)://([a-z0-9.-]+|\[[0-9a-f:.]+\])(?::([0-9]{1,5}))?/?")
-_DEFAULT_PORTS = {"http": 80, "https": 443}
-
-
-def _normalize_origin(url: str) -> str:
-    """Return a URL in the form in which browsers send it in the Origin header (RFC 6454)."""
-    if not url:
-        return url
-    match = _ORIGIN.fullmatch(url.lower())
-    if not match or not 0 < int(match[3] or 1) < 65_536:
-        raise ValueError("must be a URL without a path, such as https://mail.example.org")
-    scheme, host = match[1], match[2]
-    port = int(match[3] or _DEFAULT_PORTS[scheme])
-    if scheme == "http" and not is_loopback(f"{host}:{port}"):
-        raise ValueError("must use https, because browsers send passwords to it")
-    return f"{scheme}://{host}" + ("" if port == _DEFAULT_PORTS[scheme] else f":{port}")
 
 
 class MailEndpointSettings(SettingsTable):
@@ -57,7 +43,7 @@ class WebSettings(LoginBackendSettings, MailLogSettings, TlsSettings, FrontendSe
 
     HTTP is allowed only on a loopback address.
     """
-    public_url: Annotated[str, AfterValidator(_normalize_origin)] = ""
+    public_url: HttpOrigin = ""
     """URL at which browsers reach the pages, such as `https://mail.example.org`.
 
     Required unless browsers connect directly to a loopback address.
@@ -106,7 +92,7 @@ class WebSettings(LoginBackendSettings, MailLogSettings, TlsSettings, FrontendSe
     def public_port(self) -> int:
         """The port to which browsers connect."""
         parts = urlsplit(self.url)
-        return parts.port or _DEFAULT_PORTS[parts.scheme]
+        return parts.port or HTTP_PORTS[parts.scheme]
 
     @property
     def endpoints(self) -> MailEndpoints:

@@ -107,7 +107,7 @@ class DisplayHandler:
                 break
             if bodies := [each for each in (text, html) if part.part_id in each.part_ids]:
                 await _add_to_bodies(bodies, part, described, root.reader)
-            if selection.is_attachment(part):
+            if selection.is_attachment(part.part_id, part.type):
                 response.attachments.append(described)
         response.text_body.extend(text.parts)
         response.html_body.extend(html.parts)

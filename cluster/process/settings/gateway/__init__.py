@@ -9,6 +9,7 @@ from mailraft.cluster.process.settings.fields import is_local_listener
 from mailraft.cluster.process.settings.gateway.general import GeneralSettings
 from mailraft.cluster.process.settings.gateway.grpc import GrpcSettings
 from mailraft.cluster.process.settings.gateway.imap import ImapServerSettings
+from mailraft.cluster.process.settings.gateway.jmap import JmapSettings
 from mailraft.cluster.process.settings.gateway.listeners import ListenerSettings
 from mailraft.cluster.process.settings.gateway.logins import LoginSettings
 from mailraft.cluster.process.settings.gateway.mail_log import MailLogSettings
@@ -25,6 +26,7 @@ class GatewaySettings(
     GrpcSettings,
     LoginSettings,
     MailLogSettings,
+    JmapSettings,
     ListenerSettings,
     RspamdSettings,
     SmtpRelaySettings,
@@ -46,6 +48,8 @@ class GatewaySettings(
             self.pop3_address,
             self.pop3s_address,
             self.managesieve_address,
+            self.jmap_address,
+            self.jmaps_address,
         )
         if self.grpc_address and not all(map(is_local_listener, for_mail_clients)):
             warnings.append(

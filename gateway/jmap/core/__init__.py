@@ -1,0 +1,1 @@
+"""The parts of JMAP that do not depend on a data type (RFC 8620)."""

@@ -1,0 +1,147 @@
+"""Finds the accounts and the sender addresses of a user who has logged in.
+
+The lists are cached, but they grant nothing: each request reads the rights in a shared account
+again, the nodes enforce them, and each submission checks its sender.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import time
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import partial
+from typing import Final
+
+from mailraft.accounts.addresses.resolver import AddressResolver
+from mailraft.accounts.logins.profile import ProfileReader
+from mailraft.accounts.shares.received import ShareFinder
+from mailraft.accounts.submissions.acceptance import Submitter
+from mailraft.client import Ack, AsyncClient, Consistency, errors, get_incarnation
+from mailraft.common.concurrency import run_concurrently
+from mailraft.gateway.auth.logins import AuthenticatedUser, LoginManager
+from mailraft.gateway.jmap.core.account import JmapAccount, SessionAccount
+from mailraft.gateway.jmap.core.errors import MethodError
+from mailraft.gateway.jmap.core.values import hash_json
+from mailraft.gateway.learning.recorder import LessonRecorder
+from mailraft.v1 import common_pb2, identity_pb2
+from mailraft.wire import feature_levels
+from mailraft.wire.server.account_scope import ALL
+
+FRESH_S: Final = 60.0
+_SHARES_TIMEOUT_S: Final = 3.0
+_CONCURRENT_READS_MAX: Final = 16
+_WRITE_RIGHTS: Final = frozenset("swikxtea")
+
+
+@dataclass(frozen=True, slots=True)
+class JmapServices:
+    """The parts of a gateway that JMAP shares with the other protocols."""
+
+    client: AsyncClient
+    logins: LoginManager
+    addresses: AddressResolver
+    submitter: Submitter
+    lessons: LessonRecorder | None
+    time_zone: str
+    default_mailboxes: bool
+
+
+class JmapUser:
+    """A user, with the accounts in which the user may read every mailbox."""
+
+    def __init__(self, services: JmapServices, login: AuthenticatedUser) -> None:
+        self.services = services
+        self.own = SessionAccount(login.account_id, login.incarnation)
+        self.accounts = {self.own.id: self.own}
+        self.shares = ShareFinder(services.client).for_user(login.account_id, login.incarnation)
+        self._ack: Ack | None = None
+        self._refreshed_s = -math.inf
+        self._senders: list[identity_pb2.SenderAddress] = []
+        self._senders_read_s = -math.inf
+
+    @property
+    def session_state(self) -> str:
+        """A string that changes with the Session object."""
+        entries = self.accounts.values()
+        return hash_json(sorted((e.id, e.is_read_only, e.capabilities) for e in entries))
+
+    async def refresh(self, max_age_s: float = FRESH_S) -> None:
+        """Read the shared accounts again, unless that was done recently."""
+        if time.monotonic() - self._refreshed_s < max_age_s:
+            return
+        cluster = await self.services.client.cluster_map()
+        feature_levels.require(feature_levels.JMAP, cluster.feature_level)
+        # At the level ACCEPTED, a response has neither IDs nor a state.
+        is_too_weak = cluster.policy.default_ack == common_pb2.ACK_LEVEL_ACCEPTED
+        self._ack = Ack.QUORUM if is_too_weak else None
+        # The outage of another shard must not keep the user from the own mail.
+        with suppress(errors.MailraftError, TimeoutError):
+            await asyncio.wait_for(self._read_shares(), _SHARES_TIMEOUT_S)
+        self._refreshed_s = time.monotonic()
+        self._senders_read_s = -math.inf
+
+    async def open_account(self, account_id: str) -> JmapAccount:
+        """Return an account with the user's current rights, or raise accountNotFound."""
+        client = self.services.client
+        if account_id == self.own.id:
+            return JmapAccount(client, self.own, None, self._ack)
+        if account_id not in self.accounts:
+            await self._read_shares()  # Another gateway may have listed a new share.
+        if known := self.accounts.get(account_id):
+            principal = await self.shares.get_principal()
+            await self._read_share(principal, known.name)
+            if entry := self.accounts.get(account_id):
+                return JmapAccount(client, entry, principal, self._ack)
+        raise MethodError("accountNotFound", "the session has no account with this ID")
+
+    async def list_senders(self, account: SessionAccount) -> list[str]:
+        """Return the addresses from which the user may send the mail of an account."""
+        if time.monotonic() - self._senders_read_s >= FRESH_S:
+            services = self.services
+            list_addresses = services.logins.list_backend_addresses
+            client = services.client
+            reader = ProfileReader(client, client, services.addresses, list_addresses, ALL)
+            profile = await reader.read(self.own.name, self.own.incarnation)
+            kept = self._senders if profile.incomplete else []
+            self._senders = kept + [each for each in profile.sender_addresses if each not in kept]
+            self._senders_read_s = time.monotonic()
+        usable = (e for e in self._senders if account.is_personal or e.account_id == account.name)
+        return list(dict.fromkeys(each.email for each in usable))
+
+    async def _read_shares(self) -> None:
+        names = {each.owner_id for each in await self.shares.list_owners()}
+        names.update(each.name for each in self.accounts.values())
+        names.discard(self.own.name)
+        if names:
+            principal = await self.shares.get_principal()
+            reads = (partial(self._read_share, principal, each) for each in sorted(names))
+            await run_concurrently(reads, _CONCURRENT_READS_MAX)
+
+    async def _read_share(self, principal: common_pb2.Principal, name: str) -> None:
+        entry = None
+        with suppress(errors.AccountNotFoundError, errors.RightsMissingError):
+            entry = await _describe_share(self.services.client.for_principal(principal), name)
+        self.accounts = {key: each for key, each in self.accounts.items() if each.name != name}
+        if entry is not None:
+            self.accounts[entry.id] = entry
+
+
+async def _describe_share(client: AsyncClient, name: str) -> SessionAccount | None:
+    granted = await client.get_my_rights(name, consistency=Consistency.LEASE)
+    # The ID of an Email includes its stored thread, which is hidden from a user with fewer rights.
+    if not {"l", "r"}.issubset(granted.rights):
+        return None
+    is_read_only = not granted.send_as and _WRITE_RIGHTS.isdisjoint(granted.rights)
+    if is_read_only:
+        mailboxes = await client.list_mailboxes(name, consistency=Consistency.LEASE)
+        is_read_only = all(_WRITE_RIGHTS.isdisjoint(each.my_rights) for each in mailboxes)
+    return SessionAccount(
+        name,
+        get_incarnation(granted.state),
+        is_personal=False,
+        rights=granted.rights,
+        send_as=granted.send_as,
+        is_read_only=is_read_only,
+    )

@@ -1,0 +1,93 @@
+"""Formats the header fields of a new Email from their parsed forms (RFC 8621 section 4.6)."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from email.utils import format_datetime
+from typing import Final
+
+from mailraft.gateway.jmap.core.values import JsonMembers
+from mailraft.gateway.jmap.message.headers import HeaderProperty
+from mailraft.mime.compose import header
+from mailraft.mime.compose.submitted import parse_address_list
+from mailraft.mime.fields import HEADER_MAX_BYTES
+
+# A line break must be a fold, or a value could add a field or end the header.
+_INVALID_RAW: Final = re.compile(r"\0|\r(?!\n[ \t])|(?<!\r)\n")
+# A draft may have an incomplete address, but it must not end its angle brackets.
+_INVALID_ADDRESS: Final = re.compile(r"[<>\x00-\x1f\x7f]")
+
+
+def format_fields(given: JsonMembers, properties: Mapping[str, HeaderProperty]) -> dict[str, bytes]:
+    """Return the fields that some properties of an object define, by their lower-case name."""
+    fields: dict[str, bytes] = {}
+    size_bytes = 0
+    for name, wanted in properties.items():
+        if given.values.get(name) is None:
+            continue
+        key = wanted.field.lower()
+        if key in fields:
+            raise given.create_error(name, "defines the same field as another property")
+        values = given.require(name, list) if wanted.is_all else [given.values[name]]
+        holders = (JsonMembers({name: each}, given.create_error) for each in values)
+        fields[key] = b"".join(_format_field(each, name, wanted) for each in holders)
+        size_bytes += len(fields[key])
+        if size_bytes > HEADER_MAX_BYTES // 2 or header.has_long_line(fields[key]):
+            raise given.create_error(name, "is too long for a header")
+    return {key: field for key, field in fields.items() if field}
+
+
+def parse_addresses(given: JsonMembers, name: str) -> list[header.NamedAddress]:
+    """Return the EmailAddress objects of an optional array."""
+    parsed = []
+    for each in given.list_nested(name):
+        email = each.require("email", str)
+        if _INVALID_ADDRESS.search(email):
+            raise each.create_error("email", "has an angle bracket or a control character")
+        parsed.append(header.NamedAddress(each.get("name", str) or "", email))
+    return parsed
+
+
+def is_address(text: str) -> bool:
+    """Return whether a text is exactly one address with a domain, and without a name."""
+    try:
+        parsed = parse_address_list("the address", text)
+    except header.ComposeError:
+        return False
+    return "@" in text and [each.address for each in parsed] == [text]
+
+
+def _format_field(given: JsonMembers, name: str, wanted: HeaderProperty) -> bytes:
+    match wanted.form:
+        case "Raw":
+            raw = given.require(name, str)
+            if _INVALID_RAW.search(raw):
+                raise given.create_error(name, "has a NUL, or a line break that is not a fold")
+            return f"{wanted.field}:{raw}\r\n".encode()
+        case "Text":
+            return header.format_text_field(wanted.field, given.require(name, str))
+        case "Addresses":
+            value = _format_addresses(given, name)
+        case "GroupedAddresses":
+            value = ", ".join(filter(None, map(_format_group, given.list_nested(name))))
+        case "Date":
+            date = given.get_date(name)
+            value = format_datetime(date) if date else ""
+        case _:
+            items = given.get_list(name, str) or []
+            if not all(map(header.MESSAGE_ID.fullmatch, items)):
+                raise given.create_error(name, "must have ASCII items without spaces or brackets")
+            separator = ", " if wanted.form == "URLs" else " "
+            value = separator.join(f"<{each}>" for each in items)
+    return header.format_field(wanted.field, value) if value else b""
+
+
+def _format_addresses(given: JsonMembers, name: str) -> str:
+    return ", ".join(map(header.format_address, parse_addresses(given, name)))
+
+
+def _format_group(group: JsonMembers) -> str:
+    members = _format_addresses(group, "addresses")
+    name = header.remove_controls(group.get("name", str) or "")
+    return f"{header.format_phrase(name)} : {members};" if name else members

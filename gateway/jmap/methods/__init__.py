@@ -1,0 +1,1 @@
+"""The data types of JMAP and their methods."""

@@ -1,0 +1,227 @@
+"""Pushes the new states of a user's accounts as server-sent events (RFC 8620 section 7.3)."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import time
+from collections.abc import Awaitable, Callable, Mapping
+from contextlib import ExitStack, suppress
+from functools import partial
+from typing import Final, NamedTuple
+
+from mailraft.accounts.submissions.records import RECORDS_PREFIX
+from mailraft.client import errors
+from mailraft.common.concurrency import run_concurrently
+from mailraft.gateway.common.watching import AccountWatchRegistry
+from mailraft.gateway.jmap.core import limits
+from mailraft.gateway.jmap.core.account import JmapAccount
+from mailraft.gateway.jmap.core.call import JmapContext, MethodCall
+from mailraft.gateway.jmap.core.errors import HttpProblemError, MethodError
+from mailraft.gateway.jmap.core.reading import LoggedType
+from mailraft.gateway.jmap.core.values import encode_json, hash_json
+from mailraft.gateway.jmap.methods import identities, vacation
+from mailraft.gateway.jmap.methods.mailboxes import MailboxType
+from mailraft.gateway.jmap.methods.quotas import QuotaType
+from mailraft.v1 import change_pb2, common_pb2
+from mailraft.wire.limits import PAGE_SIZE_MAX
+
+# At this interval, a stream verifies its login, and looks for changes that no watch has reported.
+CHECK_INTERVAL_S = 60.0
+_PING_MAX_S: Final = 3_600
+_PAUSE_S: Final = 0.1  # The changes of a burst are combined into few events.
+_RETRY_S: Final = 2.0
+_ACCOUNT_TIMEOUT_S: Final = 5.0
+_CONCURRENT_ACCOUNTS_MAX: Final = 8
+_CAPABILITIES: Final = {
+    **dict.fromkeys(("Mailbox", "Thread", "Email", "EmailDelivery"), limits.MAIL),
+    **dict.fromkeys(("Identity", "EmailSubmission"), limits.SUBMISSION),
+    "VacationResponse": limits.VACATION,
+    "Quota": limits.QUOTA,
+}
+_OBJECT_TYPES: Final = {
+    common_pb2.OBJECT_TYPE_MAILBOX: "Mailbox",
+    common_pb2.OBJECT_TYPE_THREAD: "Thread",
+    common_pb2.OBJECT_TYPE_MESSAGE: "Email",
+}
+_DOCUMENT_TYPES: Final = {
+    identities.PREFIX: "Identity",
+    RECORDS_PREFIX: "EmailSubmission",
+    vacation.PREFIX: "VacationResponse",
+}
+_TYPES_WITH_DIGEST: Final[Mapping[str, Callable[[MethodCall], LoggedType]]] = {
+    "Mailbox": MailboxType,
+    "Identity": identities.IdentityType,
+}
+
+
+class PushRequest(NamedTuple):
+    """The variables of an eventSourceUrl."""
+
+    types: frozenset[str]
+    closes_after_state: bool
+    ping_s: int
+
+    @classmethod
+    def parse(cls, query: Mapping[str, str]) -> PushRequest:
+        """Read the query of a URL. Raises HttpProblemError."""
+        names = query.get("types") or "*"
+        close_after = query.get("closeafter") or "no"
+        ping = query.get("ping") or "0"
+        if close_after not in ("state", "no"):
+            raise HttpProblemError(400, "closeafter must be state or no")
+        if not ping.isdecimal() or len(ping) > 16:
+            raise HttpProblemError(400, "ping must be a number of seconds")
+        types = frozenset(e for e in _CAPABILITIES if names == "*" or e in names.split(","))
+        return cls(types, close_after == "state", min(int(ping), _PING_MAX_S))
+
+
+class _Position(NamedTuple):
+    token: str = ""
+    quota_state: str = ""
+
+
+class PushStream:
+    """Follows the accounts of one user, until `close` is called."""
+
+    def __init__(
+        self, context: JmapContext, request: PushRequest, watching: AccountWatchRegistry
+    ) -> None:
+        self.changed = asyncio.Event()
+        self._context = context
+        self._request = request
+        self._watching = watching
+        self._watches: dict[str, ExitStack] = {}
+        self._positions: dict[str, _Position] = {}
+        self._is_closed = False
+        self._retry_due_s = math.inf
+
+    def account_deleted(self) -> None:
+        """Look at the accounts again. AccountWatcher requires this method."""
+        self.changed.set()
+
+    def close(self) -> None:
+        """End the watches, and let `run` return."""
+        self._is_closed = True
+        self.changed.set()
+        for watch in self._watches.values():
+            watch.close()
+
+    async def start(self, last_event_id: str | None) -> None:
+        """Read the current states. A client that has missed a change will receive all of them."""
+        await self._collect_changes(self._request.types & {"Quota"})
+        if last_event_id not in (None, self._event_id):
+            self._positions.clear()
+            self.changed.set()
+
+    async def run(
+        self, send: Callable[[bytes], Awaitable[None]], check_login: Callable[[], Awaitable[None]]
+    ) -> None:
+        """Send events until the stream is closed."""
+        ping_s = self._request.ping_s or math.inf
+        ping_due_s = time.monotonic() + ping_s
+        check_due_s = time.monotonic() + CHECK_INTERVAL_S
+        while not self._is_closed:
+            if time.monotonic() >= check_due_s:
+                await check_login()
+                await send(b":\n\n")  # Only a write reveals that the client has vanished.
+                check_due_s = time.monotonic() + CHECK_INTERVAL_S
+                self.changed.set()
+            is_due = self.changed.is_set() or time.monotonic() >= self._retry_due_s
+            if is_due and (event := await self._build_state_event()):
+                await send(event)
+                if self._request.closes_after_state:
+                    return
+                ping_due_s = time.monotonic() + ping_s
+                await asyncio.sleep(_PAUSE_S)
+            if time.monotonic() >= ping_due_s:
+                await send(b"event: ping\ndata: %b\n\n" % encode_json({"interval": ping_s}))
+                ping_due_s = time.monotonic() + ping_s
+            with suppress(TimeoutError):
+                timeout_s = min(ping_due_s, check_due_s, self._retry_due_s) - time.monotonic()
+                await asyncio.wait_for(self.changed.wait(), timeout_s)
+
+    @property
+    def _event_id(self) -> str:
+        return hash_json(sorted(self._positions.items()))
+
+    async def _build_state_event(self) -> bytes:
+        if self._is_closed:
+            return b""
+        self.changed.clear()
+        self._retry_due_s = math.inf
+        changed = await self._collect_changes(self._request.types)
+        if not changed:
+            return b""
+        data = encode_json({"@type": "StateChange", "changed": changed})
+        return b"event: state\nid: %b\ndata: %b\n\n" % (self._event_id.encode(), data)
+
+    async def _collect_changes(self, types: frozenset[str]) -> dict[str, dict[str, str]]:
+        changed = {}
+
+        async def collect(account_id: str) -> None:
+            try:
+                # The outage of one account must not hold back the events of the others.
+                async with asyncio.timeout(_ACCOUNT_TIMEOUT_S):
+                    account = await self._context.user.open_account(account_id)
+                    if states := await self._advance(account, types):
+                        changed[account_id] = states
+            except MethodError:  # The user has lost the account.
+                self._watches.pop(account_id, ExitStack()).close()
+                self._positions.pop(account_id, None)
+            except (errors.MailraftError, TimeoutError):
+                self._retry_due_s = time.monotonic() + _RETRY_S
+
+        account_ids = {*self._context.user.accounts, *self._watches}
+        steps = (partial(collect, each) for each in account_ids)
+        await run_concurrently(steps, min(len(account_ids), _CONCURRENT_ACCOUNTS_MAX))
+        return changed
+
+    async def _advance(self, account: JmapAccount, types: frozenset[str]) -> dict[str, str]:
+        """Return the new state of each of the types that has changed in an account."""
+        entry = account.entry
+        if entry.id not in self._watches and not self._is_closed:
+            self._watches[entry.id] = ExitStack()
+            watch = self._watching.watch(entry.name, entry.incarnation, self)
+            self._watches[entry.id].enter_context(watch)
+        known = self._positions.get(entry.id, _Position())
+        token, changed = await _list_changed_types(account, known.token)
+        allowed = {each for each in types if _CAPABILITIES[each] in entry.capabilities}
+        states = dict.fromkeys(sorted(changed & allowed), token)
+        call = MethodCall(self._context, {})
+        call.account = account
+        for name in states.keys() & _TYPES_WITH_DIGEST:
+            history = await _TYPES_WITH_DIGEST[name](call).open_history()
+            states[name] = history.format_state(token)
+        quota_state = known.quota_state
+        if "Quota" in allowed and token != known.token:
+            quota_state, _ = await QuotaType(call).read(None, ())
+            if quota_state != known.quota_state:
+                states["Quota"] = quota_state
+        self._positions[entry.id] = _Position(token, quota_state)
+        return states
+
+
+async def _list_changed_types(account: JmapAccount, token: str) -> tuple[str, set[str]]:
+    """Return the current token, and the types other than Quota that may have changed."""
+    request = change_pb2.ListChangesRequest(
+        since_state=token,
+        types=[*_OBJECT_TYPES, common_pb2.OBJECT_TYPE_DOCUMENT],
+        page_size=PAGE_SIZE_MAX,
+    )
+    response = None
+    if token:
+        with suppress(errors.StateTooOldError):
+            response = await account.read(request, as_owner=True)
+    if response is None or response.more:
+        return await account.read_token(), set(_CAPABILITIES) - {"Quota"}
+    changed = set()
+    for changes in response.changes:
+        if changes.type == common_pb2.OBJECT_TYPE_DOCUMENT:
+            for name in (*changes.created, *changes.updated, *changes.destroyed):
+                changed.update(e for key, e in _DOCUMENT_TYPES.items() if name.startswith(key))
+        else:
+            changed.add(_OBJECT_TYPES[changes.type])
+        if changes.type == common_pb2.OBJECT_TYPE_MESSAGE and changes.created:
+            changed.add("EmailDelivery")
+    return response.new_state, changed
