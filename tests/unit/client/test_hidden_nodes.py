@@ -105,4 +105,4 @@ async def test_a_renewed_secret_is_presented(
             with pytest.raises(errors.MethodNotAllowedError):
                 await call(client, "create_account", "anna")
             mount_secret(secret, ports.certs, "shop", "service")
-            assert (await call(client, "create_account", "anna")).id == "anna"
+            assert (await call(client, "create_account", "anna")).account_id == "anna"

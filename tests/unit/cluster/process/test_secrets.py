@@ -42,6 +42,7 @@ def test_commands_accept_a_secret(tmp_path: Path) -> None:
         assert resolve_connection("127.0.0.1:7400", certs, False, "admin").certs == tmp_path
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("process", "role", "changes", "expected"),
     [
