@@ -9,14 +9,19 @@ import pytest
 from tests.sim.control_world import STEP_S, ControlWorld
 
 from mailraft.cluster.control.leader_preference import RECOVERY_S
-from mailraft.cluster.control.observed import ClusterObservation, TransferLeaderAction
+from mailraft.cluster.control.observed import (
+    UNREACHABLE_AFTER_S,
+    ClusterObservation,
+    TransferLeaderAction,
+)
 from mailraft.cluster.control.plan import plan
 from mailraft.internal.v1 import meta_pb2, split_pb2
 from mailraft.node.common.interfaces import get_node_number
 from mailraft.v1 import admin_pb2, job_pb2
 
 SHARDS = 6
-RECOVERY_STEPS = int(RECOVERY_S / STEP_S)
+# After this uptime, the controller notices another crash before the recovery period has ended.
+BRIEF_UPTIME_STEPS = int((RECOVERY_S - UNREACHABLE_AFTER_S) / STEP_S) - 2
 
 
 class ZonedWorld(ControlWorld):
@@ -72,7 +77,7 @@ def test_leaders_return_only_after_a_node_has_stayed_healthy() -> None:
         world.crash(1)
         world.expect_leaders({2: 3, 3: 3})
         world.restore(1)
-        world.run_steps(RECOVERY_STEPS - 4)
+        world.run_steps(BRIEF_UPTIME_STEPS)
         assert world.count_leaders() == {2: 3, 3: 3}
         assert world.controller != 1
     world.expect_leaders({1: 6})

@@ -445,9 +445,9 @@ def test_node_config_cannot_be_combined_with_a_subcommand() -> None:
     assert result.exit_code == ExitCode.USAGE
 
 
-def test_leader_zones_are_set_as_a_list(cluster: FakeCluster) -> None:
+def test_leader_zones_are_set_as_a_list(fake: FakeCluster) -> None:
     """An unknown zone causes a warning, `none` clears the list, and an empty name is an error."""
-    cluster.observation.map.nodes[0].zone = "a"
+    fake.observation.map.nodes[0].zone = "a"
     result = run("settings", "set", "leader_zones=a, x")
     assert result.stdout == "leader_zones none→a,x\n"
     assert "names x, where there is no node" in result.stderr
@@ -455,6 +455,6 @@ def test_leader_zones_are_set_as_a_list(cluster: FakeCluster) -> None:
     assert json.loads(result.stdout)["leader_zones"] == ["a"]
     assert not result.stderr
     assert run("settings", "set", "leader_zones=none").exit_code == ExitCode.OK
-    assert cluster.changed[-1] == ("settings", {"leader_zones": []})
+    assert fake.changed[-1] == ("settings", {"leader_zones": []})
     assert run("settings", "get", "leader_zones").stdout == "none\n"
     assert run("settings", "set", "leader_zones=a,,b").exit_code == ExitCode.USAGE
