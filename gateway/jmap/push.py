@@ -215,7 +215,7 @@ async def _list_changed_types(account: JmapAccount, token: str) -> tuple[str, se
             response = await account.read(request, as_owner=True)
     if response is None or response.more:
         return await account.read_token(), set(_CAPABILITIES) - {"Quota"}
-    changed = set()
+    changed: set[str] = set()
     for changes in response.changes:
         if changes.type == common_pb2.OBJECT_TYPE_DOCUMENT:
             for name in (*changes.created, *changes.updated, *changes.destroyed):

@@ -65,7 +65,7 @@ class TimedHttpConnection(web.RequestHandler):
         self.closed.set()
         super().connection_lost(exc)
         if self._stream_protocol is not None:
-            self._stream_protocol.connection_lost(exc)
+            self._stream_protocol.connection_lost(None)
 
     def start_idle_timer(self) -> None:
         """Close the connection unless its next request arrives in time."""

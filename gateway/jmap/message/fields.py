@@ -55,7 +55,7 @@ def is_address(text: str) -> bool:
         parsed = parse_address_list("the address", text)
     except header.ComposeError:
         return False
-    return "@" in text and [each.address for each in parsed] == [text]
+    return "@" in text and text.isprintable() and [each.address for each in parsed] == [text]
 
 
 def _format_field(given: JsonMembers, name: str, wanted: HeaderProperty) -> bytes:

@@ -63,9 +63,7 @@ class JmapSettings(ListenerSettings, TlsSettings):
             raise ValueError("jmap_url: an https URL is required if jmap_trusted_proxies is set")
         # Otherwise all users would share the proxy's address, and one could lock out the others.
         if self.jmap_url.startswith("https:") and not (self.jmaps_address or has_proxy):
-            raise ValueError(
-                'jmap_trusted_proxies: required if a reverse proxy provides TLS, as in ["127.0.0.1"]'
-            )
+            raise ValueError("jmap_trusted_proxies: required if a reverse proxy provides TLS")
         return self
 
     def build_jmap_options(self) -> JmapOptions:

@@ -1,0 +1,168 @@
+"""Logins, origins, downloads and push streams are closed by default."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from ipaddress import ip_network
+
+import aiohttp
+import pytest
+
+from host_certificates import create_unverified_context, write_certificate
+from jmap_site import (
+    OPTIONS,
+    WEBMAIL_ORIGIN,
+    CommonPassword,
+    TokenTable,
+    format_basic,
+    make_message,
+    read_event,
+)
+from mailraft.gateway.auth.logins import LoginOptions
+from mailraft.gateway.auth.throttle import LoginThrottle
+from mailraft.gateway.common.tls import ServerTls
+from mailraft.gateway.jmap import logins, push
+from mailraft.gateway.jmap.settings import WELL_KNOWN_PATH
+from mailraft.passwords.hashes import hash_password
+from mailraft.v1 import session_pb2
+
+pytestmark = pytest.mark.asyncio(loop_scope="module")
+EVENTS = "/jmap/events?types=*&closeafter=no&ping=0"
+
+
+@pytest.fixture(autouse=True)
+def fail_logins_at_once(monkeypatch):
+    """Remove the delay after a wrong password."""
+    monkeypatch.setattr(LoginThrottle, "get_delay_s", lambda *_: 0)
+
+
+async def _use_new_gateway(site, user, **options):
+    gateway = await site.api.start_gateway(
+        **{"jmap": OPTIONS, "logins": LoginOptions([CommonPassword()]), **options}
+    )
+    user.url = f"http://{site.api.addresses['jmap']}"
+    return gateway
+
+
+async def test_every_resource_needs_credentials(site):
+    """A request without usable credentials gets a challenge."""
+    resources = [("POST", "/jmap/api"), ("POST", "/jmap/upload/a"), ("GET", "/jmap/download/a/b/c")]
+    for method, path in [*resources, ("GET", WELL_KNOWN_PATH), ("GET", EVENTS)]:
+        for fields in ({}, {"Authorization": "Basic ?"}, {"Authorization": "Bearer x"}):
+            async with site.http.request(method, site.url + path, headers=fields) as response:
+                assert response.status == 401
+                assert response.headers["WWW-Authenticate"].startswith("Basic ")
+
+
+async def test_a_cached_login_does_not_let_guesses_evade_the_throttle(site, user):
+    """Requests share one login, but the right password is throttled with the wrong ones."""
+    attempts = []
+    await _use_new_gateway(site, user, audit=attempts.append)
+    await user.connect()
+    assert [each.outcome for each in attempts] == ["ok"]
+    status = 401
+    while status == 401:
+        guess = {"Authorization": format_basic(user.name, f"guess {len(attempts)}")}
+        status, _ = await user.fetch("GET", WELL_KNOWN_PATH, headers=guess)
+    assert status == 429
+    assert (await user.fetch("GET", WELL_KNOWN_PATH))[0] == 429
+
+
+async def test_only_listed_origins_are_served(user):
+    """Neither the preflight nor the request of another origin succeeds."""
+    for method in ("OPTIONS", "GET"):
+        async with user.open(method, WELL_KNOWN_PATH, {"Origin": WEBMAIL_ORIGIN}) as response:
+            assert response.status == 200
+            assert response.headers["Access-Control-Allow-Origin"] == WEBMAIL_ORIGIN
+        async with user.open(method, WELL_KNOWN_PATH, {"Origin": "https://other.test"}) as response:
+            assert response.status == 403
+            assert "Access-Control-Allow-Origin" not in response.headers
+
+
+async def test_a_download_cannot_run_as_a_page(user):
+    """HTML is a sandboxed attachment, and neither its name nor its type can add a field."""
+    path = f"/jmap/download/{user.account_id}/{await user.upload(b'<script>')}/a%22%0D%0A.html"
+    async with user.open("GET", f"{path}?type=text/html") as response:
+        assert response.headers["Content-Type"] == "text/html"
+        assert response.headers["Content-Disposition"].startswith("attachment;")
+        assert response.headers["X-Content-Type-Options"] == "nosniff"
+        assert response.headers["Content-Security-Policy"].endswith("sandbox")
+    assert (await user.fetch("GET", f"{path}?type=a/b%0D%0ASet-Cookie:x"))[0] == 400
+
+
+async def test_a_login_needs_tls_at_the_gateway_or_at_a_trusted_proxy(site, user, tmp_path):
+    """X-Forwarded-For counts only if a trusted proxy has appended it."""
+    tls = ServerTls(*write_certificate(tmp_path, "localhost"))
+    options = replace(OPTIONS, plain_login=False, tls_address="127.0.0.1:0")
+    forwarded = {"X-Forwarded-For": "192.0.2.1, 192.0.2.7"}
+    await _use_new_gateway(site, user, jmap=options, tls=tls)
+    assert (await user.fetch("GET", WELL_KNOWN_PATH, headers=forwarded))[0] == 403
+    user.url = f"https://{site.api.addresses['jmaps']}"
+    _, session = await user.fetch("GET", WELL_KNOWN_PATH, ssl=create_unverified_context())
+    assert session["apiUrl"] == f"{user.url}/jmap/api"
+    attempts = []
+    options = replace(options, trusted_proxies=[ip_network("127.0.0.1")])
+    await _use_new_gateway(site, user, jmap=options, audit=attempts.append)
+    assert (await user.fetch("GET", WELL_KNOWN_PATH, headers=forwarded))[0] == 200
+    assert [each.peer for each in attempts] == ["192.0.2.7"]
+
+
+async def test_changes_are_pushed_with_the_states_of_get(site, user):
+    """A stream covers shared accounts, and Last-Event-ID reveals a missed change."""
+    owner = await site.add_user()
+    await site.share(owner.name, user.name, "lr")
+    await user.read_session()
+    async with user.open("GET", EVENTS) as stream:
+        await site.store.deliver(make_message("one"), [owner.name])
+        event = await read_event(stream)
+    [(user.account_id, states)] = event["data"]["changed"].items()
+    assert states.pop("EmailDelivery")
+    assert states == {each: await user.read_state(each) for each in ("Email", "Mailbox", "Thread")}
+    await site.store.deliver(make_message("missed"), [owner.name])
+    path = "/jmap/events?types=Email&closeafter=state&ping=0"
+    async with user.open("GET", path, {"Last-Event-ID": event["id"]}) as stream:
+        changed = (await read_event(stream))["data"]["changed"]
+        assert changed[owner.account_id] == {"Email": await user.read_state("Email")}
+        assert await stream.read() == b""
+
+
+async def test_a_stream_is_pinged_and_ends_when_its_gateway_stops(site, user, monkeypatch):
+    """An open stream does not use up the grace period of a shutdown."""
+    monkeypatch.setattr(push, "_PING_MAX_S", 0.01)
+    gateway = await _use_new_gateway(site, user)
+    async with user.open("GET", "/jmap/events?ping=30") as stream:
+        assert await read_event(stream) == {"event": "ping", "data": {"interval": 0.01}}
+        await site.api.stop_gateway(gateway, grace_s=3_600)
+        assert b"state" not in await stream.read()
+
+
+@pytest.mark.parametrize("cause", ["password", "disabled", "kick"])
+async def test_a_revoked_login_loses_its_stream(site, user, cause):
+    """A stream ends with its session, and only a kicked user can log in again."""
+    await _use_new_gateway(site, user, logins=LoginOptions())
+    async with user.open("GET", EVENTS) as stream:
+        if cause == "password":
+            await site.store.set_password(user.name, hash_password("another password"))
+        elif cause == "disabled":
+            await site.store.disable_account(user.name)
+        else:
+            ended = await site.query_sessions(user.name, session_pb2.SESSION_ACTION_KICK)
+            assert {each.protocol for each in ended} == {"jmap"}
+        with pytest.raises(aiohttp.ClientError):
+            await stream.read()
+    assert (await user.fetch("GET", WELL_KNOWN_PATH))[0] == (200 if cause == "kick" else 401)
+
+
+async def test_an_expired_token_loses_its_stream(site, user, monkeypatch):
+    """A stream verifies its credentials again, because no watch reports their expiry."""
+    monkeypatch.setattr(logins, "EXTERNAL_VALID_S", 0)
+    monkeypatch.setattr(push, "CHECK_INTERVAL_S", 0.02)
+    tokens = TokenTable({"abc": user.name})
+    await _use_new_gateway(site, user, logins=LoginOptions([tokens]))
+    user.authorization = "Bearer abc"
+    async with user.open("GET", EVENTS) as stream:
+        assert await stream.content.readline() == b":\n"
+        tokens.users.clear()
+        with pytest.raises(aiohttp.ClientError):
+            await stream.read()
+    assert (await user.fetch("GET", WELL_KNOWN_PATH))[0] == 401

@@ -1,0 +1,108 @@
+"""Identities, submissions and the vacation response share their rules and records with gRPC."""
+
+from __future__ import annotations
+
+import pytest
+
+from scripted_relay import wait_until
+
+pytestmark = pytest.mark.asyncio(loop_scope="module")
+
+
+def _make_envelope(sender, *recipients, **parameters):
+    return {
+        "mailFrom": {"email": sender, "parameters": parameters},
+        "rcptTo": [{"email": each} for each in recipients],
+    }
+
+
+async def _submit(user, envelope=None, **values):
+    identity = (await user.call("Identity/get"))["list"][0]
+    draft = await user.create("Email", user.make_draft(**values))
+    submission = {"identityId": identity["id"], "emailId": draft["id"], "envelope": envelope}
+    return await user.create("EmailSubmission", submission)
+
+
+async def test_one_request_composes_sends_and_files_an_email(site, user):
+    """The relay receives the mail once and without Bcc, and the account has no second copy."""
+    [identity] = (await user.call("Identity/get"))["list"]
+    sent = {user.mailboxes["sent"]: True}
+    sending = {
+        "create": {"s": {"identityId": identity["id"], "emailId": "#e"}},
+        "onSuccessUpdateEmail": {"#s": {"mailboxIds": sent, "keywords/$draft": None}},
+    }
+    draft = user.make_draft(bcc=[{"email": "hidden@remote.test"}])
+    responses = await user.request(
+        ("Email/set", {"create": {"e": draft}}), ("EmailSubmission/set", sending)
+    )
+    assert [each[0] for each in responses] == ["Email/set", "EmailSubmission/set", "Email/set"]
+    submission_id = responses[1][1]["created"]["s"]["id"]
+
+    async def is_final():
+        return (await user.get("EmailSubmission", submission_id))["undoStatus"] == "final"
+
+    await wait_until(is_final)
+    [transmitted] = site.relay.messages
+    assert b"hidden" not in transmitted
+    assert "RCPT TO:<hidden@remote.test>" in site.relay.commands
+    [email] = (await user.call("Email/get"))["list"]
+    assert (email["mailboxIds"], email["keywords"]) == (sent, {})
+    found = await user.call("EmailSubmission/query", filter={"emailIds": [email["id"]]})
+    assert found["ids"] == [submission_id]
+    cancel = {"undoStatus": "canceled"}
+    assert await user.update("EmailSubmission", submission_id, cancel) == "cannotUnsend"
+    assert await user.destroy("EmailSubmission", submission_id) == "ok"
+
+
+async def test_a_held_submission_can_be_canceled(site, user):
+    """A cancellation empties the queue, and appears in the changes."""
+    held = await _submit(user, _make_envelope(user.name, "zoe@remote.test", HOLDFOR="86400"))
+    assert held["undoStatus"] == "pending"
+    assert await user.destroy("EmailSubmission", held["id"]) == "forbidden"
+    state = await user.read_state("EmailSubmission")
+    assert await user.update("EmailSubmission", held["id"], {"undoStatus": "canceled"}) == "ok"
+    assert (await user.call("EmailSubmission/changes", sinceState=state))["updated"] == [held["id"]]
+    assert [each async for each in site.api.connect().list_documents(user.name, "queue/")] == []
+
+
+async def test_refused_submissions_have_the_errors_of_the_rfc(user):
+    """A submission with a wrong sender, recipient or delay leaves no record."""
+    foreign = "boss@example.org"
+    many = [f"zoe{each}@remote.test" for each in range(1_001)]
+    assert (await _submit(user, **{"from": [{"email": foreign}]}))["type"] == "forbiddenFrom"
+    assert (await _submit(user, to=None))["type"] == "noRecipients"
+    for expected, envelope in {
+        "forbiddenMailFrom": _make_envelope(foreign, many[0]),
+        "invalidRecipients": _make_envelope(user.name, "a@b\r\nDATA"),
+        "tooManyRecipients": _make_envelope(user.name, *many),
+        "invalidProperties": _make_envelope(user.name, many[0], HOLDFOR="99999999"),
+    }.items():
+        assert (await _submit(user, envelope))["type"] == expected
+    assert (await user.call("EmailSubmission/get"))["list"] == []
+
+
+async def test_aliases_are_identities_and_foreign_addresses_are_refused(site, user):
+    """An Identity exists for each address, and its first edit is an update."""
+    await site.store.set_alias("sales@example.org", [user.name])
+    listed = await user.call("Identity/get")
+    own, alias = listed["list"]
+    assert (own["email"], alias["email"]) == (user.name, "sales@example.org")
+    assert await user.update("Identity", alias["id"], {"textSignature": "Sales"}) == "ok"
+    assert (await user.get("Identity", alias["id"]))["textSignature"] == "Sales"
+    created = await user.create("Identity", {"email": user.name, "name": "Private"})
+    changes = await user.call("Identity/changes", sinceState=listed["state"])
+    assert (changes["created"], changes["updated"]) == ([created["id"]], [alias["id"]])
+    assert (await user.create("Identity", {"email": "boss@example.org"}))["type"] == "forbiddenFrom"
+    assert await user.destroy("Identity", own["id"]) == "forbidden"
+    assert await user.destroy("Identity", created["id"]) == "ok"
+
+
+async def test_the_vacation_response_is_the_out_of_office_reply(site, user):
+    """IdentityService returns what JMAP has stored."""
+    patch = {"isEnabled": True, "textBody": "Away.", "toDate": "2099-01-08T00:00:00Z"}
+    assert await user.update("VacationResponse", "singleton", patch) == "ok"
+    reply = await site.store.get_out_of_office(user.name)
+    assert (reply.active, reply.text, reply.last_day) == (True, "Away.", "2099-01-07")
+    two_lines = {"subject": "a\nBcc: b"}
+    assert await user.update("VacationResponse", "singleton", two_lines) == "invalidProperties"
+    assert await user.destroy("VacationResponse", "singleton") == "singleton"
