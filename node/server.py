@@ -218,8 +218,7 @@ class NodeServer:
             self._store = open_store(directory, maps, options.store)
             resources.callback(self._close_store)
             maps.restore_feature_level(self._store.feature_level)
-            host = RaftHost(maps.node, seed=secrets.randbits(64), settings=options.consensus)
-            _register_log_cache(host)
+            host = _new_raft_host(maps.node, options.consensus)
             self._metrics = metrics = _new_metrics(options.registry)
             self.cold_reader = ColdReader(self.cold_access, metrics.cold, now_s)
             self._runtime = runtime = Runtime(
@@ -852,12 +851,14 @@ class NodeServer:
         self._space.admit(command, members.voters if members is not None else ())
 
 
-def _register_log_cache(host: RaftHost) -> None:
+def _new_raft_host(node: int, settings: RaftSettings) -> RaftHost:
+    host = RaftHost(node, seed=secrets.randbits(64), settings=settings)
     if process_budget.limit_bytes is not None:
         host.log_cache_max_bytes = int(process_budget.limit_bytes * LOG_CACHE_RATIO)
     process_budget.register(
         "raft_log_cache", host, RaftHost.measure_log_cache, host.log_cache_max_bytes
     )
+    return host
 
 
 def _new_metrics(registry: CollectorRegistry) -> NodeMetrics:

@@ -80,7 +80,7 @@ class LargeMailLoad:
         only = search_pb2.MessageFilter(text=match)
         while True:
             try:
-                assert (await self.client.query_messages("reader")).messages
+                assert (await self.client.query_messages("reader")).rows
                 await self.client.search_messages("reader", only)
                 await self.client.search_messages(random.choice(self.accounts), only)
                 self.counts["reads"] += 3
