@@ -21,12 +21,13 @@ class ConsistencyChoice:
     is_write: bool = False
 
 
+ACCEPTED = ConsistencyChoice("ACCEPTED", {"ack": Ack.ACCEPTED}, is_write=True)
 QUORUM = ConsistencyChoice("QUORUM", {"ack": Ack.QUORUM}, is_write=True)
 ALL = ConsistencyChoice("ALL", {"ack": Ack.ALL}, is_write=True)
 LEASE = ConsistencyChoice("LEASE", {"consistency": Consistency.LEASE})
 LOCAL = ConsistencyChoice("LOCAL", {"consistency": Consistency.LOCAL})
 WRITES = (
-    ConsistencyChoice("ACCEPTED", {"ack": Ack.ACCEPTED}, is_write=True),
+    ACCEPTED,
     QUORUM,
     ConsistencyChoice("REPLICAS(3)", {"ack": Ack.REPLICAS, "replicas": 3}, is_write=True),
     ConsistencyChoice("EACH_ZONE", {"ack": Ack.EACH_ZONE}, is_write=True),

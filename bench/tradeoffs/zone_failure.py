@@ -12,7 +12,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import AsyncExitStack
 from dataclasses import dataclass
 
-from bench.levels import QUORUM, READS, WRITES, ConsistencyChoice
+from bench.levels import ACCEPTED, QUORUM, READS, WRITES, ConsistencyChoice
 from bench.links.callers import run_everywhere, start_caller
 from bench.links.cluster import start_cluster
 from bench.links.etcd import ETCD_LEVELS, ETCD_PUT, start_etcd
@@ -24,11 +24,12 @@ NEAR = 1
 FAR = 3
 ETCD_ACCOUNT = "etcd"
 DEADLINE_S = 2.0
-CALLS_PER_S = 3
+CALLS_PER_S = 2  # At higher rates, calls wait for the cores that all hosts share.
 # The staleness of reads is measured against the writes at these levels.
 REFERENCE_LEVELS = (QUORUM, ETCD_PUT)
-REFERENCE_WRITES_PER_S = 10
+REFERENCE_WRITES_PER_S = 5
 # At the normal rate, hardly any write would be in flight at the moment of the cut.
+BURST_LEVELS = (ACCEPTED, QUORUM, ETCD_PUT)
 BURST_S = 0.5
 BURST_WRITES = 25
 
@@ -64,7 +65,7 @@ def _plan_probes(accounts: dict[ConsistencyChoice, str], seconds: float) -> Iter
 
 def _plan_burst(accounts: dict[ConsistencyChoice, str], delay_s: float) -> Iterator[Probe]:
     for level, account in accounts.items():
-        if level.is_write:
+        if level in BURST_LEVELS:
             yield Probe(level, account, BURST_WRITES, BURST_S, delay_s, DEADLINE_S)
 
 
