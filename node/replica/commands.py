@@ -91,5 +91,7 @@ def is_retry(command: object, first: object) -> bool:
         return False
     if (command.incarnation, command.grantee_ids) != (first.incarnation, first.grantee_ids):
         return False
+    if action == "upload_part":  # All parts of an upload have the same request_id.
+        return command.upload_part == first.upload_part
     one, other = getattr(command, action), getattr(first, action)
     return all(getattr(one, name, None) == getattr(other, name, None) for name in _CONDITIONS)

@@ -1,4 +1,4 @@
-"""Resumable uploads of large messages, in which each part is a body in its own log entry.
+"""Resumable uploads of large messages, in which each part is a body with its own log command.
 
 An upload is identified by its request_id within an account. Its row lists the parts received so
 far, so any leader can continue it. A part with the wrong offset is rejected with the offset at

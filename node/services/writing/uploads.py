@@ -1,14 +1,16 @@
-"""The UploadBlob RPC, which stores a stream of chunks as parts, each in its own log entry.
+"""The UploadBlob RPC, which stores a stream of chunks as parts, each with its own log command.
 
-More chunks are read only after the previous part is committed. An upload therefore holds one part
-in memory, regardless of its total size and of how fast the client sends.
+Several parts are proposed at a time, so that they share the round trip to the followers. No chunk
+is read while that window is full, so the memory of an upload depends neither on its size nor on how
+fast the client sends.
 """
 
 from __future__ import annotations
 
 import asyncio
 import hashlib
-from collections.abc import AsyncIterator
+from collections import deque
+from collections.abc import AsyncIterator, Callable
 
 import google_crc32c
 
@@ -31,6 +33,9 @@ RETRY_AFTER_MS = 1_000
 # A part is committed when it reaches this size. It can exceed it by one chunk, which is still well
 # below the 1 MiB limit of a log entry.
 PART_BYTES = 512 * 1024
+# The uploads of a node divide this many uncommitted parts among them, but each may have one. More
+# parts would only wait for Raft's send window.
+PARTS_IN_FLIGHT_MAX = 8
 PART_DEADLINE_S = 10.0  # The time limit for committing one part.
 CHUNK_TIMEOUT_S = 60.0  # The maximum wait for the next chunk.
 
@@ -59,7 +64,7 @@ class UploadHandler:
             )
         self._running += 1
         try:
-            return await _UploadStream(replica, header, call).run(requests)
+            return await _UploadStream(replica, header, call, self._get_window).run(requests)
         except errors.StaleRouteError:  # The state machine does not know the epoch.
             raise stale_routes.make_error(
                 call.node.cluster, replica.group, stale_routes.MOVED
@@ -67,17 +72,29 @@ class UploadHandler:
         finally:
             self._running -= 1
 
+    def _get_window(self) -> int:
+        """Return the number of uncommitted parts that each running upload may have."""
+        return max(1, PARTS_IN_FLIGHT_MAX // self._running)
+
 
 class _UploadStream:
     """The state of one UploadBlob stream, which starts or resumes an upload."""
 
-    def __init__(self, replica: Replica, header: pb.UploadHeader, call: HandlerCall) -> None:
+    def __init__(
+        self,
+        replica: Replica,
+        header: pb.UploadHeader,
+        call: HandlerCall,
+        get_window: Callable[[], int],
+    ) -> None:
+        self._get_window = get_window
+        self._in_flight: deque[asyncio.Task[CommitResult]] = deque()
         self._node, self._replica, self._header = call.node, replica, header
         self._level = write_levels.resolve_write_level(header.write_options, call)
         self._grantee_ids = grantees.list_writer_ids(header.write_options, header.account_id)
         self._hash = hashlib.sha256()
-        self._sent_bytes = 0  # The number of bytes committed so far.
-        self._chunks: list[bytes] = []  # Chunks that are not committed yet.
+        self._sent_bytes = 0  # The number of bytes proposed so far.
+        self._chunks: list[bytes] = []  # Chunks that are not proposed yet.
         self._buffered_bytes = 0
 
     async def run(self, requests: AsyncIterator[pb.UploadBlobRequest]) -> pb.UploadBlobResponse:
@@ -107,7 +124,8 @@ class _UploadStream:
         if not outcome.HasField("blob"):
             with stale_routes.owning(self._replica, header.account_id, self._make_call()):
                 await self._resume(outcome.offset_bytes)
-            committed, outcome = await self._receive(requests)
+            committed = await self._receive(requests)
+            outcome = mutations.unwrap_reply(committed).upload
         return pb.UploadBlobResponse(
             state=convert.to_state_token(mutations.unwrap_reply(committed).state),
             served=await self._level.wait_until_met(self._replica, committed, self._make_call()),
@@ -164,9 +182,25 @@ class _UploadStream:
                     await asyncio.to_thread(self._hash.update, raw)
                     self._sent_bytes += len(raw)
 
-    async def _receive(
-        self, requests: AsyncIterator[pb.UploadBlobRequest]
-    ) -> tuple[CommitResult, command_pb2.UploadOutcome]:
+    async def _receive(self, requests: AsyncIterator[pb.UploadBlobRequest]) -> CommitResult:
+        """Store the rest of the upload, and return the result of its last part."""
+        try:
+            await self._read_parts(requests)
+            # Another stream with the same request_id may have stored other bytes in place of a
+            # part. The hash covers the blob only if none of this stream's parts was rejected.
+            await self._wait_for_parts(remaining=0)
+            await self._propose_part(last=True)
+            return await self._in_flight[0]
+        except errors.ContentMismatchError:
+            await self._wait_for_parts(remaining=0)  # The client can resume after these parts.
+            raise
+        finally:
+            for task in self._in_flight:
+                task.cancel()
+            await asyncio.gather(*self._in_flight, return_exceptions=True)
+
+    async def _read_parts(self, requests: AsyncIterator[pb.UploadBlobRequest]) -> None:
+        """Read all chunks, and propose every part but the last, which stays in the buffer."""
         size_bytes = self._header.size_bytes
         while True:
             data = await _next_chunk(requests)
@@ -178,25 +212,36 @@ class _UploadStream:
                     f"the upload is longer than its declared size of {size_bytes} bytes"
                 )
             if received_bytes == size_bytes:
-                return await self._send(last=True)
+                return
             if self._buffered_bytes >= PART_BYTES:
-                await self._send(last=False)
+                await self._propose_part(last=False)
+                await self._wait_for_parts(remaining=self._get_window() - 1)
 
-    async def _send(self, *, last: bool) -> tuple[CommitResult, command_pb2.UploadOutcome]:
+    async def _wait_for_parts(self, *, remaining: int) -> None:
+        """Wait until at most `remaining` parts are uncommitted, and raise the first failure."""
+        parts = self._in_flight
+        while parts and (len(parts) > remaining or parts[0].done()):
+            mutations.unwrap_reply(await parts.popleft())
+
+    async def _propose_part(self, *, last: bool) -> None:
         compressed, part_sha256 = await asyncio.to_thread(self._compress)
         if last and self._hash.digest() != self._header.sha256:
             drop = command_pb2.DropUpload(account_id=self._header.account_id)
-            await self._propose(command_pb2.Command(drop_upload=drop))
+            mutations.unwrap_reply(await self._commit(command_pb2.Command(drop_upload=drop)))
             raise errors.ContentMismatchError("the upload does not match its declared sha256")
         part = command_pb2.UploadPart(
             account_id=self._header.account_id, offset_bytes=self._sent_bytes
         )
         part.body.size_bytes, part.body.stored_bytes = self._buffered_bytes, len(compressed)
         part.body.sha256 = part_sha256
-        result = await self._propose(command_pb2.Command(upload_part=part), compressed)
+        command = command_pb2.Command(upload_part=part)
+        call = self._make_call(parts=len(self._in_flight) + 1)
+        await self._add_conditions(command, call)
+        # Tasks start in the order of their creation, and each queues its command before it waits.
+        proposal = mutations.propose(self._replica, command, call, (compressed,))
+        self._in_flight.append(asyncio.create_task(proposal))
         self._sent_bytes += self._buffered_bytes
         self._buffered_bytes = 0
-        return result
 
     def _compress(self) -> tuple[bytes, bytes]:
         """Return the buffered chunks as one compressed part, and the SHA-256 of that part.
@@ -210,22 +255,20 @@ class _UploadStream:
         compressed = bodies.encode(raw, bodies.choose_dictionary(dictionary, len(raw)))
         return compressed, hashlib.sha256(raw).digest()
 
-    async def _propose(
-        self, command: command_pb2.Command, *compressed: bytes
-    ) -> tuple[CommitResult, command_pb2.UploadOutcome]:
-        committed = await self._commit(command, *compressed)
-        return committed, mutations.unwrap_reply(committed).upload
+    async def _commit(self, command: command_pb2.Command) -> CommitResult:
+        call = self._make_call()
+        await self._add_conditions(command, call)
+        return await mutations.propose(self._replica, command, call)
 
-    async def _commit(self, command: command_pb2.Command, *compressed: bytes) -> CommitResult:
-        header, call = self._header, self._make_call()
+    async def _add_conditions(self, command: command_pb2.Command, call: HandlerCall) -> None:
+        header = self._header
         command.request_id = header.request_id
         command.grantee_ids.extend(self._grantee_ids)
         incarnation = header.write_options.incarnation
         await incarnations.require(command, header.account_id, incarnation, self._replica, call)
-        return await mutations.propose(self._replica, command, call, compressed)
 
-    def _make_call(self) -> HandlerCall:
-        return HandlerCall(self._node, self._node.now_s() + PART_DEADLINE_S)
+    def _make_call(self, parts: int = 1) -> HandlerCall:
+        return HandlerCall(self._node, self._node.now_s() + parts * PART_DEADLINE_S)
 
 
 def _validate_header(header: pb.UploadHeader) -> None:

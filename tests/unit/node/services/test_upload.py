@@ -2,16 +2,19 @@
 
 from __future__ import annotations
 
+import asyncio
 import hashlib
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Callable, Sequence
 from typing import Any
 
 import google_crc32c
 import pytest
+from tests.support.three_nodes import wait_until
 from tests.unit.node.services.test_node import (
     ALICE,
     BOB,
     START_MS,
+    FakeShard,
     ServiceStubs,
     delivery,
     expect_error,
@@ -97,7 +100,7 @@ async def read(calls: ServiceStubs, message_id: str, offset: int = 0, length: in
 async def test_an_uploaded_message_is_returned_unchanged() -> None:
     """An uploaded message can be appended, delivered, and read in full or by byte range.
 
-    No log entry is larger than one part, and the content is stored only once.
+    No stored body is larger than one part, and the content is stored only once.
     """
     async with start_fake_node() as (node, calls):
         await calls.create(ALICE)
@@ -159,6 +162,62 @@ async def test_an_interrupted_upload_can_be_resumed() -> None:
         other = header(LARGE + b"x", request_id=first.request_id)
         assert isinstance(await expect_error(send(calls, other, [])), errors.RequestIdReusedError)
         audit(node.shard_of(ALICE).view, node.shard_of(ALICE).bodies)
+
+
+async def _stall_after_header(
+    shard: FakeShard, first: blob_pb2.UploadHeader, raw: bytes, begun: Callable[[], bool]
+) -> AsyncIterator[blob_pb2.UploadBlobRequest]:
+    yield blob_pb2.UploadBlobRequest(header=first)
+    await wait_until(begun)
+    shard.stalled = True
+    for chunk in chunks(raw):
+        yield blob_pb2.UploadBlobRequest(chunk=chunk)
+
+
+async def test_parts_do_not_wait_for_each_other() -> None:
+    """A window of parts is proposed before the first is committed, and they may share an entry."""
+    async with start_fake_node() as (node, calls):
+        await calls.create(ALICE)
+        shard = node.shard_of(ALICE)
+        before = shard.entries
+        requests = _stall_after_header(shard, header(LARGE), LARGE, lambda: shard.entries > before)
+        upload = asyncio.create_task(_stream(calls, requests))
+        await wait_until(lambda: len(shard.replica._queue) >= uploads.PARTS_IN_FLIGHT_MAX)
+        await asyncio.sleep(0.05)
+        assert len(shard.replica._queue) == uploads.PARTS_IN_FLIGHT_MAX
+        shard.stalled = False
+        shard.step()
+        appended = await calls.append(
+            ALICE, delivery_pb2.AppendItem(blob_id=(await upload).blob_id)
+        )
+        assert await read(calls, appended.messages[0].message_id) == LARGE
+        audit(shard.view, shard.bodies)
+
+
+async def test_two_streams_cannot_complete_a_blob_with_mixed_bytes() -> None:
+    """A stream whose first part lost against other bytes does not add its last part to those."""
+    raw = LARGE[: 2 * uploads.PART_BYTES]
+    first = header(raw)
+    async with start_fake_node() as (node, calls):
+        await calls.create(ALICE)
+        shard = node.shard_of(ALICE)
+        queue = shard.replica._queue
+        before = shard.entries
+        right = _stall_after_header(shard, first, raw, lambda: shard.stalled and len(queue) == 1)
+        loser = asyncio.create_task(expect_error(_stream(calls, right)))
+        await wait_until(lambda: shard.entries > before)
+        zeros = bytes(uploads.PART_BYTES)
+        wrong = _stall_after_header(shard, first, zeros, lambda: shard.entries > before + 1)
+        winner = asyncio.create_task(expect_error(_stream(calls, wrong)))
+        await wait_until(lambda: len(queue) >= 2)
+        await asyncio.sleep(0.05)
+        shard.stalled = False
+        shard.step()
+        await winner
+        assert isinstance(await loser, errors.UploadOffsetMismatchError)
+        first.offset_bytes = uploads.PART_BYTES
+        resumed = await expect_error(send(calls, first, chunks(raw[uploads.PART_BYTES :])))
+        assert isinstance(resumed, errors.ContentMismatchError)
 
 
 async def test_a_corrupted_upload_is_rejected() -> None:
