@@ -118,6 +118,7 @@ from mailraft.node.runtime.housekeeper import STEP_MESSAGES, Housekeeper
 from mailraft.node.runtime.log_expiry import LogExpiry
 from mailraft.node.runtime.loop import Runtime, now_s
 from mailraft.node.runtime.splitter import Splitter
+from mailraft.node.runtime.timeouts import TimeoutAdopter, read_promise_bound_s
 from mailraft.node.runtime.witness_disk import check_witness_space, declare_log_compaction
 from mailraft.node.search_index.copying import LeaderIndexClient
 from mailraft.node.search_index.manager import SearchIndex
@@ -128,7 +129,7 @@ from mailraft.node.services.reading import pages
 from mailraft.node.services.reading.local_summary import summarize_blob
 from mailraft.node.services.reparse import Reparser
 from mailraft.v1 import cluster_pb2, error_pb2
-from mailraft.wire import bodies, errors, expiry, feature_levels
+from mailraft.wire import bodies, election_timeout, errors, expiry, feature_levels
 from mailraft.wire.channels import ChannelCache
 from mailraft.wire.credentials import (
     CONNECTIONS_MAX,
@@ -218,7 +219,7 @@ class NodeServer:
             self._store = open_store(directory, maps, options.store)
             resources.callback(self._close_store)
             maps.restore_feature_level(self._store.feature_level)
-            host = _new_raft_host(maps.node, options.consensus)
+            host = _new_raft_host(maps.node, options)
             self._metrics = metrics = _new_metrics(options.registry)
             self.cold_reader = ColdReader(self.cold_access, metrics.cold, now_s)
             self._runtime = runtime = Runtime(
@@ -239,6 +240,7 @@ class NodeServer:
                 self._clocks,
                 self._space,
                 metrics.peer_transport,
+                get_allowance_s=self._get_allowance_s,
             )
             self._audit = AuditLog(options.audit_file, account_key=options.account_key)
             self._frames = FrameReceiver(maps, runtime, self._clocks, self._streams.reconnect_now)
@@ -455,14 +457,22 @@ class NodeServer:
         runtime = self._runtime
         maintained = self._replicas_to_maintain
         removal = RemovalPolicy(self.cluster, runtime, self.digest_exchange, self._copies)
+        timeouts = TimeoutAdopter(runtime.host, self._options.data_dir, self.policy)
+        timeouts.adopt()
         yield MapAdopter(
             self.cluster,
             runtime,
             self._hosting,
             removal,
             self._streams,
-            listeners=(self.search_index.refresh, self.splitter.wake, self._adopt_leader_zones),
+            listeners=(
+                timeouts.adopt,
+                self.search_index.refresh,
+                self.splitter.wake,
+                self._adopt_leader_zones,
+            ),
         ).declare_task()
+        yield timeouts.declare_task()
         yield declare_clock_check(self._clocks, runtime.transfer_all_leadership)
         yield declare_disk_check(
             self._space, self._store.disk_usage, runtime.transfer_all_leadership
@@ -578,7 +588,8 @@ class NodeServer:
     ) -> None:
         is_healthy = not self.failed.done()
         if is_healthy:
-            await self._runtime.prepare_shutdown(deadline_s=now_s() + LEADERSHIP_TRANSFER_S)
+            transfer_s = LEADERSHIP_TRANSFER_S + self._get_allowance_s()
+            await self._runtime.prepare_shutdown(deadline_s=now_s() + transfer_s)
         self._stopping.set()
         # All services report NOT_SERVING from here on.
         await health_service.enter_graceful_shutdown()
@@ -818,6 +829,9 @@ class NodeServer:
     def policy(self) -> cluster_pb2.LevelPolicy:
         return self.cluster.current().policy
 
+    def _get_allowance_s(self) -> float:
+        return election_timeout.get_allowance_s(self.policy())
+
     def now_s(self) -> float:
         return now_s()
 
@@ -851,8 +865,13 @@ class NodeServer:
         self._space.admit(command, members.voters if members is not None else ())
 
 
-def _new_raft_host(node: int, settings: RaftSettings) -> RaftHost:
-    host = RaftHost(node, seed=secrets.randbits(64), settings=settings)
+def _new_raft_host(node: int, options: NodeOptions) -> RaftHost:
+    host = RaftHost(
+        node,
+        seed=secrets.randbits(64),
+        settings=options.consensus,
+        promise_bound_s=read_promise_bound_s(options.data_dir),
+    )
     if process_budget.limit_bytes is not None:
         host.log_cache_max_bytes = int(process_budget.limit_bytes * LOG_CACHE_RATIO)
     process_budget.register(

@@ -39,7 +39,7 @@ from mailraft.node.common.background import BackgroundTask, OnFailure
 from mailraft.node.common.interfaces import Peer, View
 from mailraft.node.common.timer import end_sleep
 from mailraft.v1 import cluster_pb2
-from mailraft.wire import errors
+from mailraft.wire import election_timeout, errors
 from mailraft.wire.channels import ChannelCache
 from mailraft.wire.credentials import AnyCredentials
 
@@ -47,6 +47,9 @@ log = logging.getLogger(__name__)
 
 TICK_S = 0.5
 REPORT_DEADLINE_S = 1.0
+# A longer election timeout extends that deadline up to this limit. The reports of the other nodes
+# must still be recent when a poll has timed out.
+REPORT_DEADLINE_MAX_S = 2.0
 # The pause while the cluster is idle. It does not delay the detection of a failure, because the
 # first poll that fails ends just when the node starts to count as unreachable.
 IDLE_TICK_S = UNREACHABLE_AFTER_S - REPORT_DEADLINE_S
@@ -212,8 +215,10 @@ class Controller:
     async def _poll_node(self, peer: Peer) -> bool:
         self._last_report_s.setdefault(peer.node, self._now_s())
         request = control_pb2.ReportRequest(cluster_id=self._maps.cluster_id)
+        allowance_s = election_timeout.get_allowance_s(self._maps.current().policy)
+        timeout_s = min(REPORT_DEADLINE_S + allowance_s, REPORT_DEADLINE_MAX_S)
         try:
-            report = await self._create_stub(peer).Report(request, timeout=REPORT_DEADLINE_S)
+            report = await self._create_stub(peer).Report(request, timeout=timeout_s)
         except grpc.aio.AioRpcError as error:
             log.debug("no report from node %s: %s", peer.name, error.code().name)
             return False

@@ -28,7 +28,8 @@ class Election:
     """
 
     def __init__(self, raft: Raft, peers: PeerStates, promise: VotePromise) -> None:
-        self._raft, self._settings, self._peers = raft, raft.settings, peers
+        self._raft = raft
+        self._peers = peers
         self._promise, self._turn = promise, RoundTurn(peers.rounds, ELECTION_S)
         self._votes: set[ReplicaId] = set()
         self._votes_term = -1
@@ -41,7 +42,7 @@ class Election:
         # The lease that the leader gave up with its TimeoutNow, until this replica campaigns.
         self._transfer: LeaseId | None = None
         # The time of the last message from the leader that was addressed to this group.
-        self._heard_s = environment.now - self._settings.election_timeout_min_s
+        self._heard_s = environment.now - self._raft.settings.election_timeout_min_s
         # Messages that arrive before this time were sent before the stream to the leader broke.
         self._stale_until_s = float("-inf")
         self.reset_timer()
@@ -77,7 +78,9 @@ class Election:
         """Return the extra wait after which the timeouts of the preferred voters have expired."""
         if not self._has_preferred_rival():
             return 0.0
-        return self._settings.election_timeout_max_s - self._settings.election_timeout_min_s
+        return (
+            self._raft.settings.election_timeout_max_s - self._raft.settings.election_timeout_min_s
+        )
 
     def _has_preferred_rival(self) -> bool:
         """Return whether this full replica is not preferred, but a possible successor is."""
@@ -111,16 +114,16 @@ class Election:
         if self._raft.role != FOLLOWER or self._raft.leader_node is None:
             return
         remaining_s = self.deadline_s() - environment.now
-        self._stale_until_s = environment.now + self._settings.in_flight_s
+        self._stale_until_s = environment.now + self._raft.settings.in_flight_s
         self.schedule_in(min(remaining_s, self._short_timeout_s()))
 
     def _short_timeout_s(self) -> float:
         # The random range starts after the promises. Otherwise the followers would campaign
         # together at the moment of expiry.
         promised_s = self._promise.until_s() + _PROMISE_SPREAD_S - environment.now
-        low_s = max(self._settings.leader_lost_min_s, promised_s)
-        high_s = max(self._settings.leader_lost_max_s, low_s)
-        delay_s = self._settings.leader_lost_max_s if self._campaigns_late() else 0.0
+        low_s = max(self._raft.settings.leader_lost_min_s, promised_s)
+        high_s = max(self._raft.settings.leader_lost_max_s, low_s)
+        delay_s = self._raft.settings.leader_lost_max_s if self._campaigns_late() else 0.0
         return delay_s + low_s + (high_s - low_s) * environment.random()
 
     # ---- campaigning -----------------------------------------------------------------------------
@@ -259,7 +262,7 @@ class Election:
             if not self._raft.transfer_in_progress:
                 # Delay this replica's own campaign, which would take votes from the requester.
                 remaining_s = self.deadline_s() - environment.now
-                self.schedule_in(max(remaining_s, self._settings.leader_lost_max_s))
+                self.schedule_in(max(remaining_s, self._raft.settings.leader_lost_max_s))
         elif self._campaigns_late() and self._raft.role == FOLLOWER:
             self._campaign_if_needed(request)
         reply = raft_pb2.VoteReply(granted=granted, pre_vote=True)
@@ -272,7 +275,7 @@ class Election:
         """
         if (rejected.last_log_term, rejected.last_log_index) >= self._raft.journal.end:
             return
-        failed_s = self.leader_heard_s() + self._settings.election_timeout_min_s
+        failed_s = self.leader_heard_s() + self._raft.settings.election_timeout_min_s
         self.schedule_in(failed_s - environment.now if self._leader_is_alive() else _IMMEDIATELY)
 
     def _prefers_another(self, sender: RaftNode, request: raft_pb2.RequestVote) -> bool:
@@ -280,14 +283,14 @@ class Election:
 
         Two simultaneous candidates would split the vote. Among equal logs, the candidate that asked
         first is preferred, and of two candidates that ask each other, the one with the lower id.
-        The preference lasts one heartbeat interval, so that a candidate that receives no replies
+        The preference lasts only for a short time, so that a candidate that receives no replies
         does not block the other one. Nor does a candidate block a voter that has rejected it, for
         example because that voter's promise to the leader expired a little later than its own.
         """
         own_id = self._raft.replica
         has_priority = own_id < sender.id and sender.id not in self._pre_vote_rejections
         return (
-            environment.now - self._preferred_since_s < self._settings.heartbeat_s
+            environment.now - self._preferred_since_s < self._raft.settings.candidate_preference_s
             and self._preferred_candidate not in (0, sender.id)
             and (self._preferred_candidate != own_id or has_priority)
             and (request.last_log_term, request.last_log_index) == self._raft.journal.end
@@ -300,7 +303,7 @@ class Election:
         if self._raft.role == LEADER:
             return True
         heard_s = self.leader_heard_s()
-        is_recent = environment.now - heard_s < self._settings.election_timeout_min_s
+        is_recent = environment.now - heard_s < self._raft.settings.election_timeout_min_s
         return heard_s > self._stale_until_s and is_recent
 
     # ---- counting votes --------------------------------------------------------------------------

@@ -98,7 +98,7 @@ class RaftGroup:
         self._peers = peers
         self.journal = Journal(group, stored, reader)
         self.raft = Raft(group, stored.replica, self.journal, settings)
-        self.promise = VotePromise(self.raft)
+        self.promise = VotePromise(self.raft, peers.promise_length.bound_s)
         self.lease = LeaderLease(self.raft, peers)
         self.election = Election(self.raft, peers, self.promise)
         self.applying = ApplyQueue(self.raft)

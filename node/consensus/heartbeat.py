@@ -12,7 +12,7 @@ leader looks at its followers' responses only when it would otherwise step down.
 
 from __future__ import annotations
 
-from collections import deque
+from collections import defaultdict, deque
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import NamedTuple
@@ -20,16 +20,14 @@ from typing import NamedTuple
 from mailraft.internal.v1 import raft_pb2
 from mailraft.node.common.interfaces import GroupId, ReplicaId, get_node_number
 from mailraft.node.consensus.messages import NodeNumber
+from mailraft.node.consensus.promise_length import PromiseLength
 from mailraft.node.consensus.round_pacing import RoundQueue
+from mailraft.node.consensus.send_window import SendWindow
 
 NEVER_S = float("-inf")
-# How long a follower withholds its vote after a heartbeat. This is not a setting, because a
-# restarted node must keep the promises of its previous run. For the same reason, a release
-# must not lower it.
-PROMISE_S = 0.3
 # Leases are safe if no node's clock runs more than this many times as fast as another's.
 CLOCK_RATE_RATIO_MAX = 1.25
-SENT_HEARTBEATS_KEPT = 16  # The acknowledgement of an older heartbeat is too late for a lease.
+SENT_HEARTBEATS_KEPT = 32  # The acknowledgement of an older heartbeat is too late for a lease.
 ROUND_TRIPS_KEPT = 8
 
 
@@ -79,6 +77,7 @@ class OutgoingHeartbeats:
     followed_s: float = NEVER_S  # The time at which the peer last acknowledged the current set.
     sent_s: float = NEVER_S
     acknowledged_s: float = NEVER_S  # When the last acknowledged heartbeat was sent.
+    forgotten_sequence: int = 0  # No promise counts for the heartbeats up to this one.
     # The most recent heartbeats, newest first.
     recent: deque[_SentHeartbeat] = field(
         default_factory=lambda: deque(maxlen=SENT_HEARTBEATS_KEPT)
@@ -126,12 +125,17 @@ class OutgoingHeartbeats:
         sent = self.recent[age]
         self.round_trips_s.append(now - sent.sent_s)
         self.acknowledged_s = max(self.acknowledged_s, sent.sent_s)
-        if not ack.promise_ms:
+        if not ack.promise_ms or ack.sequence <= self.forgotten_sequence:
             return
         # The peer made its promise at some time after the heartbeat was sent.
         until_s = sent.sent_s + ack.promise_ms / 1000 / CLOCK_RATE_RATIO_MAX
         if ack.led_version == sent.version and until_s > self.promises.until_s:
             self.promises = _ReceivedPromises(sent.led, frozenset(ack.unpromised_groups), until_s)
+
+    def forget_promises(self) -> None:
+        """Stop relying on the peer's promises, including those that are still in transit."""
+        self.promises = _ReceivedPromises({}, frozenset(), NEVER_S)
+        self.forgotten_sequence = self.sequence
 
     def reconnect(self) -> None:
         self.acknowledged_version = 0
@@ -178,16 +182,17 @@ class IncomingHeartbeats:
             self.heard_s = now
         return is_current
 
-    def build_ack(self, now: float) -> raft_pb2.HeartbeatAck:
+    def build_ack(self, now: float, promise_s: float) -> raft_pb2.HeartbeatAck:
         """Renew the promises for the known set, and return the acknowledgement that reports them.
 
         An acknowledgement with another version than the heartbeat's requests the full set.
         """
-        self.expiry.at_s = now + PROMISE_S
+        # An earlier promise may last longer, if the election timeout has been lowered since.
+        self.expiry.at_s = max(self.expiry.at_s, now + promise_s)
         return raft_pb2.HeartbeatAck(
             led_version=self.version,
             sequence=self.sequence,
-            promise_ms=round(PROMISE_S * 1000),
+            promise_ms=int(promise_s * 1000),
             unpromised_groups=sorted(self.unpromised),
         )
 
@@ -195,7 +200,9 @@ class IncomingHeartbeats:
 class PeerStates:
     """The connection and heartbeat state of all other nodes, shared by all local groups."""
 
-    def __init__(self) -> None:
+    def __init__(self, window_bytes: int, promise_length: PromiseLength) -> None:
+        self.promise_length = promise_length
+        self.windows: dict[NodeNumber, SendWindow] = defaultdict(lambda: SendWindow(window_bytes))
         self.up: set[NodeNumber] = set()  # The peers whose streams are open.
         self.rounds = RoundQueue()
         self.full: set[NodeNumber] = set()  # The peers whose last heartbeat reported a full disk.

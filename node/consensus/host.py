@@ -57,6 +57,7 @@ from mailraft.node.consensus.messages import (
     SnapshotRequest,
     SnapshotResult,
 )
+from mailraft.node.consensus.promise_length import PROMISE_S, PromiseLength
 from mailraft.node.consensus.quorum_reads import ReplicaPosition
 from mailraft.node.consensus.raft import LEADER, environment
 from mailraft.node.consensus.settings import RaftSettings
@@ -71,20 +72,27 @@ class RaftHost:
 
     The class is not thread safe, and steps must not overlap. `seed` makes election timeouts
     reproducible. All times are seconds on one monotonic clock that keeps counting while the machine
-    is suspended.
+    is suspended. `promise_bound_s` is the bound that an earlier run has stored (promise_length.py).
     """
 
     def __init__(
-        self, node: NodeNumber, *, seed: int, settings: RaftSettings | None = None
+        self,
+        node: NodeNumber,
+        *,
+        seed: int,
+        settings: RaftSettings | None = None,
+        promise_bound_s: float = PROMISE_S,
     ) -> None:
         self.node = node
         self._settings = settings or RaftSettings()
+        self._unscaled_settings = self._settings
+        self.promise_length = PromiseLength(promise_bound_s)
         self._rng = Random(seed)
         self._first_heartbeat = Random(seed).getrandbits(52)
         self._groups: dict[GroupId, RaftGroup] = {}
         # The groups that are added later divide this much memory among their cached entries.
         self.log_cache_max_bytes: int | None = None
-        self._peers = PeerStates()
+        self._peers = PeerStates(self._settings.send_window_bytes, self.promise_length)
         self._sessions: dict[NodeNumber, int] = {}
         self._sequence = self._durable = 0
         # The writes that are not durable yet, as (sequence, group, time of the write).
@@ -161,6 +169,16 @@ class RaftHost:
         for outgoing in self._peers.outgoing.values():
             outgoing.sent_s = NEVER_S
 
+    def scale_timeouts(self, now: float, factor: float) -> None:
+        """Set the election timeout and the length of promises to a multiple of their defaults."""
+        environment.enter(now, self._rng, self._flush_s)
+        self._settings = self._unscaled_settings.scale_timeouts(factor)
+        self.promise_length.request(now, factor * PROMISE_S)
+        for group in self._groups.values():
+            group.raft.change_settings(self._settings)
+            group.election.reset_timer()
+            self._set_timer(group)
+
     def on_stall(self, now: float, missed_s: float) -> None:
         """Extend all timeouts by `missed_s`, the time for which this node was stalled.
 
@@ -189,8 +207,10 @@ class RaftHost:
         self._watch_disk()
         if self._retiring or self._disk_hung:
             self._transfer_all_leadership()
+        advanced = self._advance_waiting_senders()
         for group in list(self._touched.values()):
-            self._guard(group, self._advance, group)
+            if group.id not in advanced:
+                self._guard(group, self._advance, group)
         return self._build_ready()
 
     def on_flushed(
@@ -279,6 +299,7 @@ class RaftHost:
                 self._peers.up.add(peer)
                 self._peers.led_changed = True
                 self._get_outgoing(peer).reconnect()
+                self._peers.windows[peer].release_all()
                 self._on_peer(peer, up=True)
             case PeerDown(peer):
                 self._peers.up.discard(peer)
@@ -406,6 +427,21 @@ class RaftHost:
             if group.raft.role == LEADER:
                 group.transfers.begin_if_idle()
                 self._touch(group)
+
+    def _advance_waiting_senders(self) -> set[GroupId]:
+        """Advance and return the groups whose turn in a send window has come.
+
+        They go first, because a group with a long backlog would otherwise fill the window again.
+        """
+        advanced: set[GroupId] = set()
+        for window in [each for each in self._peers.windows.values() if each.waiting]:
+            for number in window.take_waiting():
+                group = self._groups.get(number)
+                if group is not None and number not in advanced:
+                    advanced.add(number)
+                    self._touch(group)
+                    self._guard(group, self._advance, group)
+        return advanced
 
     def _advance(self, group: RaftGroup) -> None:
         group.advance()
@@ -546,7 +582,7 @@ class RaftHost:
             group = self._groups.get(number)
             if group is not None and group.promise.make(incoming.led[number], incoming.expiry):
                 incoming.unpromised.discard(number)
-        return incoming.build_ack(environment.now)
+        return incoming.build_ack(environment.now, self.promise_length.current_s)
 
     def _add_heartbeats(self, frames: FrameBuilder) -> None:
         idle_s = self.idle_heartbeat_s

@@ -1,8 +1,8 @@
 """Leader leases, under which a leader serves reads without a round trip (thesis section 6.4.1).
 
 A follower that acknowledges a heartbeat in its leader's term promises to neither vote nor campaign
-for PROMISE_S (promise.py). The leader relies on that promise from the time at which it *sent* the
-heartbeat, for PROMISE_S / CLOCK_RATE_RATIO_MAX on its own clock (heartbeat.py). If no clock runs
+for a time P that it states (promise.py). The leader relies on that promise from when it *sent* the
+heartbeat, for P / CLOCK_RATE_RATIO_MAX on its own clock (heartbeat.py). If no clock runs
 more than that ratio faster than another, the leader stops relying on a promise before it expires.
 
 The leader holds a lease while it can rely on a majority of its latest configuration, including
@@ -22,8 +22,8 @@ transfer would then slow down a shard's reads until its next election.
 A newly elected leader holds no lease until it has committed an entry, and every read waits until
 the commit index is applied. A restarted leader numbers its heartbeats from a random start, so
 acknowledgements for its previous run do not count. A replica that is restarted, rebuilt or forced
-withholds its vote for PROMISE_S. A leader whose disk hangs sends no heartbeats, so its lease
-expires.
+withholds its vote for as long as an earlier promise may last (promise_length.py). A leader whose
+disk hangs sends no heartbeats, so its lease expires.
 """
 
 from __future__ import annotations

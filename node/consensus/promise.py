@@ -6,7 +6,7 @@ stream shortens and which differs between nodes with different settings.
 
 from __future__ import annotations
 
-from mailraft.node.consensus.heartbeat import PROMISE_S, LeaderClaim, PromiseExpiry
+from mailraft.node.consensus.heartbeat import LeaderClaim, PromiseExpiry
 from mailraft.node.consensus.raft import Raft, environment
 
 # A term and a lease number. Later leases of a group have higher ids.
@@ -16,10 +16,10 @@ LeaseId = tuple[int, int]
 class VotePromise:
     """The promises that one replica has made to its leaders."""
 
-    def __init__(self, raft: Raft) -> None:
+    def __init__(self, raft: Raft, bound_s: float) -> None:
         self._raft = raft
         # Promises are not stored, so the replica may have made one just before it was restarted.
-        self._forgotten_until_s = environment.now + PROMISE_S
+        self._forgotten_until_s = environment.now + bound_s
         self._earlier_until_s = self._forgotten_until_s
         self._expiry = PromiseExpiry()
         self._latest_lease: LeaseId = (0, 0)

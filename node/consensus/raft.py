@@ -235,6 +235,13 @@ class Raft(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
         # SyncObj searches dir(self) for @replicated methods, which would evaluate every property.
         return []
 
+    def change_settings(self, settings: RaftSettings) -> None:
+        """Replace the settings, including the timeouts that pysyncobj has copied."""
+        self.settings = settings
+        self.conf.raftMinTimeout = settings.election_timeout_min_s
+        self.conf.raftMaxTimeout = settings.election_timeout_max_s
+        self.conf.leaderFallbackTimeout = settings.election_timeout_min_s
+
     # ---- members ---------------------------------------------------------------------------------
 
     def set_members(self, configuration: Configuration) -> None:

@@ -6,6 +6,10 @@ That is correct only if the first entry conflicts with the log or lies beyond it
 that starts at the first difference. Its reply reports the index up to which the message proves a
 match, not the end of the log. `ProgressTracker` validates acknowledgements before pysyncobj sees
 them, and limits sending to a window.
+
+Entries are sent again only after a rejection. If an acknowledgement is overdue, or a stream was
+reopened, the leader sends an append that follows everything sent so far. The follower acknowledges
+it if the link was merely slow, and rejects it if entries were lost.
 """
 
 from __future__ import annotations
@@ -21,6 +25,7 @@ from mailraft.node.consensus.applying import ApplyQueue
 from mailraft.node.consensus.heartbeat import PeerStates
 from mailraft.node.consensus.messages import entries_from_wire, entry_to_wire
 from mailraft.node.consensus.raft import LEADER, Raft, RaftNode, environment
+from mailraft.node.consensus.send_window import SendWindow
 from mailraft.node.engine.records import decode_configuration, encode_configuration
 
 
@@ -82,11 +87,13 @@ class AppendReceiver:
         if accepted:
             self._proven = (term, max(self.get_proven_index(term), proven))
             self.has_caught_up |= proven >= message.commit_index
-            self.acknowledge(sender, proven)
+            reply = raft_pb2.AppendReply(success=True, match_index=proven)
         else:
             # Committed entries never conflict, so the leader can resume just after the commit
             # index.
-            self._send_reply(sender, raft_pb2.AppendReply(retry_index=raft.commit_index + 1))
+            reply = raft_pb2.AppendReply(retry_index=raft.commit_index + 1)
+        reply.stream_position = message.stream_position
+        self._send_reply(sender, reply)
 
     def _prepare_witness_log(self, message: raft_pb2.AppendEntries) -> bool:
         """Restart a witness's log if the leader skips entries that it lacks, as a snapshot would.
@@ -149,6 +156,7 @@ class AppendReceiver:
 class Progress:
     """The leader's flow control state for one follower."""
 
+    window: SendWindow
     probing: bool = True  # Send one message at a time until one is acknowledged.
     waiting_since: float | None = None  # The start of the current wait for an acknowledgement.
     # Each item is (last index, size in bytes).
@@ -166,16 +174,20 @@ class Progress:
     awaits_snapshot: bool = False  # The next entry that the follower needs has been compacted.
     # The same condition as seen by a witness, which has no snapshot and keeps probing instead.
     is_behind_witness: bool = False
-    # A snapshot proves nothing about the leader's log, so a rejoining follower needs an append
-    # after it, even if the acknowledgement of the snapshot has ended the probe.
+    # Whether the probe has yet to be sent. The acknowledgement of an earlier append or of a
+    # snapshot may end the probe state first, but it does not reveal what was lost.
     needs_append: bool = False
+    probe_position: int = 0  # The stream position of the last probe.
 
     def reset(self) -> None:
+        self.needs_append = True
         self.probing, self.waiting_since, self.awaits_snapshot = True, None, False
         self.in_flight.clear()
         self.in_flight_bytes = 0
 
-    def on_sent(self, last_index: int, size_bytes: int) -> None:
+    def on_sent(self, last_index: int, size_bytes: int, position: int) -> None:
+        if self.needs_append:
+            self.probe_position = position
         self.needs_append = False
         self.in_flight.append((last_index, size_bytes))
         self.in_flight_bytes += size_bytes
@@ -193,14 +205,16 @@ class ProgressTracker:
     """The leader side of log replication, which tracks the followers and sends them entries."""
 
     def __init__(self, raft: Raft, peers: PeerStates) -> None:
-        self._raft, self._settings, self._peers = raft, raft.settings, peers
+        self._raft = raft
+        self._peers = peers
         self._progress: dict[RaftNode, Progress] = {}
         self._led_term = -1
 
     def progress(self, node: RaftNode) -> Progress:
         progress = self._progress.get(node)
         if progress is None:
-            progress = self._progress[node] = Progress()
+            progress = Progress(self._peers.windows[get_node_number(node.id)])
+            self._progress[node] = progress
         return progress
 
     def on_become_leader(self) -> None:
@@ -229,6 +243,8 @@ class ProgressTracker:
         raft = self._raft
         raft.rejoining_followers.add(node)
         raft.reset_indexes(node)
+        if heartbeats := self._peers.outgoing.get(get_node_number(node.id)):
+            heartbeats.forget_promises()  # The follower no longer knows how long they last.
         self.probe(node)
 
     def probe(self, node: RaftNode) -> None:
@@ -255,7 +271,10 @@ class ProgressTracker:
         )
         raft.last_response[sender] = environment.now
         before = raft.next_index[sender]
+        progress.window.on_reply(reply.stream_position)
         if not reply.success:
+            if 0 < reply.stream_position < progress.probe_position:
+                return  # Every append behind a lost one is rejected, and one probe covers them all.
             progress.reset()
             # A follower that rejects an append at the base of this log needs a snapshot.
             base = raft.journal.base_index
@@ -297,10 +316,10 @@ class ProgressTracker:
     def _record_batching(self, progress: Progress, reply: raft_pb2.AppendReply) -> None:
         """Record whether a follower applies in batches, and shorten its wait if it has stopped."""
         # A reply waits for a flush, so it may be older than a ReadIndex request that overtook it.
-        was_read = environment.now - progress.read_s < self._settings.heartbeat_s
+        was_read = environment.now - progress.read_s < self._raft.settings.heartbeat_s
         progress.is_batching = reply.batching and not was_read
         if not progress.is_batching and progress.commit_deadline_s is not None:
-            prompt_s = environment.now + self._settings.commit_notice_s
+            prompt_s = environment.now + self._raft.settings.commit_notice_s
             progress.commit_deadline_s = min(progress.commit_deadline_s, prompt_s)
 
     def _find_first_unproven_index(self, node: RaftNode) -> int:
@@ -315,7 +334,7 @@ class ProgressTracker:
         progress = self._progress.get(RaftNode(replica))
         if progress is None or (progress.commit_deadline_s or 0.0) <= environment.now:
             return False
-        if progress.is_batching and not reply.batching:
+        if progress.window.waiting or (progress.is_batching and not reply.batching):
             return False
         return reply.match_index == self._raft.commit_index == self._raft.journal.last_index
 
@@ -364,7 +383,7 @@ class ProgressTracker:
     def list_recently_active(self) -> frozenset[RaftNode]:
         """Return the connected followers that responded within the last election timeout."""
         self.count_heartbeats()
-        since_s = environment.now - self._settings.election_timeout_min_s
+        since_s = environment.now - self._raft.settings.election_timeout_min_s
         recent = {node for node, at_s in self._raft.last_response.items() if at_s >= since_s}
         return frozenset(recent & self._raft.connected_nodes)
 
@@ -376,7 +395,7 @@ class ProgressTracker:
         self.count_heartbeats()
         responses = self._raft.last_response
         response_times = sorted((responses[node] for node in self._raft.voters), reverse=True)
-        return response_times[needed - 1] + self._settings.election_timeout_min_s
+        return response_times[needed - 1] + self._raft.settings.election_timeout_min_s
 
     def transfer_targets(self) -> list[RaftNode]:
         """Return the voters to which leadership can be transferred.
@@ -405,7 +424,7 @@ class ProgressTracker:
         Among the followers that are ready, those on preferred nodes come first.
         """
         raft, active = self._raft, self.list_recently_active()
-        current_index = raft.journal.last_index - self._settings.apply_backlog_entries
+        current_index = raft.journal.last_index - self._raft.settings.apply_backlog_entries
         ready = [
             node
             for node in nodes
@@ -442,17 +461,21 @@ class ProgressTracker:
             progress.reset()
             next_index[node] = journal.base_index + 1
         if progress.waiting_since is not None:
-            if environment.now - progress.waiting_since > self._settings.election_timeout_min_s:
-                # The acknowledgement is overdue, so assume that a message was lost and probe again.
-                progress.reset()
-                next_index[node] = self._find_first_unproven_index(node)
-            elif progress.probing:
+            if (
+                environment.now - progress.waiting_since
+                > self._raft.settings.election_timeout_min_s
+            ):
+                self._ask_for_acknowledgement(node, progress)
+            if progress.probing and progress.waiting_since is not None:
                 return
         if progress.probing and node in self._raft.witnesses:
             next_index[node] = max(next_index[node], self._find_witness_base() + 1)
-        last, window_bytes = journal.last_index, self._settings.send_window_bytes
+        last, window_bytes = journal.last_index, self._raft.settings.send_window_bytes
         while next_index[node] <= last and progress.in_flight_bytes < window_bytes:
-            entries = journal.entries(next_index[node], last, self._settings.message_bytes)
+            if progress.window.is_full:
+                self._wait_for_window(node, progress)
+                return
+            entries = journal.entries(next_index[node], last, self._raft.settings.message_bytes)
             self._send_append(node, progress, entries)
             next_index[node] = entries[-1].index + 1
             if progress.probing:
@@ -462,6 +485,20 @@ class ProgressTracker:
         ) and progress.waiting_since is None:
             self._send_append(node, progress, [])
 
+    def _ask_for_acknowledgement(self, node: RaftNode, progress: Progress) -> None:
+        """Find out whether overdue entries were lost, without sending them again."""
+        if progress.in_flight:
+            self._queue_append(node, progress, size_bytes=0)
+            progress.waiting_since = environment.now
+        else:
+            progress.reset()  # The pause after a rejection has ended.
+
+    def _wait_for_window(self, node: RaftNode, progress: Progress) -> None:
+        progress.window.waiting[self._raft.group] = None
+        if not progress.in_flight:
+            # The groups that have filled the window may never get a reply that would open it.
+            self._send_append(node, progress, [])
+
     def _find_witness_base(self) -> int:
         """Return the index up to which a witness is sent no entries, because it would discard them
         or because they have been compacted.
@@ -469,6 +506,20 @@ class ProgressTracker:
         return max(self._raft.journal.base_index, self._raft.compute_replicated_index())
 
     def _send_append(self, node: RaftNode, progress: Progress, entries: Sequence[Entry]) -> None:
+        size_bytes = sum(entry.size_bytes for entry in entries)
+        append = self._queue_append(node, progress, size_bytes)
+        for entry in entries:
+            entry_to_wire(entry, append.entries.add())
+        previous = append.prev_log_index
+        progress.on_sent(previous + len(entries), size_bytes, append.stream_position)
+        progress.commit_sent = self._raft.commit_index
+        progress.last_prev_index = previous
+        progress.commit_deadline_s = None
+
+    def _queue_append(
+        self, node: RaftNode, progress: Progress, size_bytes: int
+    ) -> raft_pb2.AppendEntries:
+        """Queue an append at a follower's next index, to which the caller adds the entries."""
         raft = self._raft
         previous = raft.next_index[node] - 1
         previous_term = raft.journal.term(previous)
@@ -479,17 +530,13 @@ class ProgressTracker:
         append = raft.send(node.id).append_entries
         append.prev_log_index, append.prev_log_term = previous, previous_term
         append.commit_index = raft.commit_index
+        append.stream_position = progress.window.on_sent(size_bytes)
         if node in raft.witnesses:
             append.replicated_index = raft.compute_replicated_index()
             if progress.probing and previous <= self._find_witness_base():
                 configuration = raft.journal.configuration_at(previous)
                 append.base_configuration.CopyFrom(encode_configuration(configuration))
-        for entry in entries:
-            entry_to_wire(entry, append.entries.add())
-        last = entries[-1].index if entries else previous
-        progress.on_sent(last, sum(entry.size_bytes for entry in entries))
-        progress.commit_sent, progress.last_prev_index = raft.commit_index, previous
-        progress.commit_deadline_s = None
+        return append
 
     # ---- sending only the commit index -----------------------------------------------------------
 
@@ -502,7 +549,7 @@ class ProgressTracker:
         if knows_commit and not self._lacks_replicated_index(node):
             progress.commit_deadline_s = None
         elif progress.commit_deadline_s is None:
-            settings = self._settings
+            settings = self._raft.settings
             delay_s = settings.apply_batch_s if progress.is_batching else settings.commit_notice_s
             progress.commit_deadline_s = environment.now + delay_s
         return (

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 from mailraft.node.consensus.compaction import CompactionLimits
 
@@ -32,6 +32,8 @@ class RaftSettings:
     leader_lost_max_s: float = 0.4
     # A message that arrives within this time after a stream broke was already in flight before.
     in_flight_s: float = 0.05
+    # A voter that has granted a pre-vote prefers that candidate for this long.
+    candidate_preference_s: float = 0.1
     # Timers that are not urgent are checked at most this often, and only if one of them is due.
     tick_s: float = 0.05
     # The commit index is sent with the next entry, or by itself if no entry follows within this
@@ -58,13 +60,28 @@ class RaftSettings:
     # A witness discards entries at most this often, because each range deletion slows the store.
     witness_discard_s: float = 1.0
 
-    # The limit on unacknowledged bytes per group and follower, and the size limit of one message.
+    # The limit on unacknowledged bytes per peer, and the size limit of one message.
     send_window_bytes: int = 4 * 1024 * 1024
     message_bytes: int = 1024 * 1024
     # The limit on the committed entries that are passed on to be applied at a time.
     apply_bytes: int = 4 * 1024 * 1024
     # The limits on the length of the log.
     compaction: CompactionLimits = field(default_factory=CompactionLimits)
+
+    def scale_timeouts(self, factor: float) -> RaftSettings:
+        """Return these settings with the timeouts that depend on the network multiplied.
+
+        The heartbeat interval stays, so that it suits a peer that still has a shorter timeout.
+        """
+        return replace(
+            self,
+            election_timeout_min_s=factor * self.election_timeout_min_s,
+            election_timeout_max_s=factor * self.election_timeout_max_s,
+            leader_lost_min_s=factor * self.leader_lost_min_s,
+            leader_lost_max_s=factor * self.leader_lost_max_s,
+            in_flight_s=factor * self.in_flight_s,
+            candidate_preference_s=factor * self.candidate_preference_s,
+        )
 
     def get_idle_heartbeat_s(self, peers: int) -> float:
         """Return the interval of idle heartbeats for a node with this many connected peers."""

@@ -110,7 +110,6 @@ class Snapshots:
         if (index := self._outgoing.pop(RaftNode(replica), None)) is not None:
             self._catching_up[RaftNode(replica)] = index, environment.now
             self._followers.probe(RaftNode(replica))
-            self._followers.progress(RaftNode(replica)).needs_append = True
 
     # ---- follower: installing a snapshot ---------------------------------------------------------
 

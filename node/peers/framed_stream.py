@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import ssl
 import time
+from collections.abc import Callable
 from contextlib import suppress
 from typing import cast
 
@@ -29,8 +30,11 @@ class FramedStream(OutgoingStream, asyncio.Protocol):
 
     _transport: asyncio.Transport
 
-    def __init__(self, host: str, port: int, tls: ssl.SSLContext | None) -> None:
+    def __init__(
+        self, host: str, port: int, tls: ssl.SSLContext | None, get_allowance_s: Callable[[], float]
+    ) -> None:
         super().__init__()
+        self._get_allowance_s = get_allowance_s
         self._host, self._port, self._tls = host, port, tls
         self._loop = asyncio.get_running_loop()
         self._decoder = FrameDecoder(framing.HELLO_BYTES_MAX)
@@ -61,7 +65,7 @@ class FramedStream(OutgoingStream, asyncio.Protocol):
             return
         self._transport.write(encode_frame(frame))
         if self._stall_timer is None and time.monotonic() > self._ack_due_s:
-            self._stall_timer = self._loop.call_later(STALL_S, self._on_stall)
+            self._start_stall_timer(0.0)
 
     def finish(self) -> None:
         if self._transport.is_closing():
@@ -102,7 +106,7 @@ class FramedStream(OutgoingStream, asyncio.Protocol):
         self.is_writable = False
         if self._stall_timer is None:  # No further write would start the timer.
             due_in_s = max(0.0, self._ack_due_s - time.monotonic())
-            self._stall_timer = self._loop.call_later(due_in_s + STALL_S, self._on_stall)
+            self._start_stall_timer(due_in_s)
 
     def resume_writing(self) -> None:
         self._cancel_stall_timer()
@@ -115,6 +119,10 @@ class FramedStream(OutgoingStream, asyncio.Protocol):
         self._end(str(exc or "the peer closed the connection"))
 
     # ---- failure detection -----------------------------------------------------------------------
+
+    def _start_stall_timer(self, due_in_s: float) -> None:
+        delay_s = due_in_s + STALL_S + self._get_allowance_s()
+        self._stall_timer = self._loop.call_later(delay_s, self._on_stall)
 
     def _on_stall(self) -> None:
         self.is_stalled = True

@@ -129,7 +129,9 @@ class PeerLink:
         credentials: AnyCredentials,
         submit: Callable[[Event], None],
         transport_metric: Gauge,
+        get_allowance_s: Callable[[], float] = lambda: 0.0,
     ) -> None:
+        self._get_allowance_s = get_allowance_s  # Distant peers get this much more time to respond.
         self._peer, self._view, self._credentials, self._submit = peer, view, credentials, submit
         self._metric = transport_metric
         self.state = LinkState.DOWN
@@ -151,6 +153,10 @@ class PeerLink:
     @property
     def is_open_to_old_peer(self) -> bool:
         return self._up and self.is_too_old
+
+    @property
+    def _hello_timeout_s(self) -> float:
+        return HELLO_S_MAX + self._get_allowance_s()
 
     def reconnect_now(self) -> None:
         """Skip the reconnection delay, because the peer has just opened a stream to this node."""
@@ -301,7 +307,8 @@ class PeerLink:
         host = self._peer.address.rpartition(":")[0].strip("[]")
         if self._tls is None and isinstance(self._credentials, Credentials):
             self._tls = ReloadingContext(self._credentials, server_side=False)
-        return FramedStream(host, self._port, self._tls.get() if self._tls is not None else None)
+        tls = self._tls.get() if self._tls is not None else None
+        return FramedStream(host, self._port, tls, self._get_allowance_s)
 
     async def _open_session(self, create_stream: Callable[[], OutgoingStream]) -> _Session:
         """Open both streams of a new session. Raises StreamError."""
@@ -326,13 +333,13 @@ class PeerLink:
                 await self._close_session(session)
                 raise
         except TimeoutError:
-            raise StreamError(f"no response within {HELLO_S_MAX:g} s") from None
+            raise StreamError(f"no response within {self._hello_timeout_s:g} s") from None
         except OSError as error:  # This includes TLS errors and unreadable certificate files.
             raise StreamError(str(error) or type(error).__name__) from None
         return session
 
     async def _open_stream(self, stream: OutgoingStream, hello: raft_pb2.Hello) -> None:
-        async with asyncio.timeout(HELLO_S_MAX):
+        async with asyncio.timeout(self._hello_timeout_s):
             reply = await stream.open(raft_pb2.ExchangeRequest(hello=hello).SerializeToString())
         if reply.rejection:
             raise StreamError(reply.rejection)

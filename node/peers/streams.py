@@ -27,7 +27,10 @@ class PeerStreams:
         clocks: PeerClocks,
         space: DiskSpace,
         transport_metric: Gauge,
+        *,
+        get_allowance_s: Callable[[], float],
     ) -> None:
+        self._get_allowance_s = get_allowance_s
         self._view, self._credentials, self._submit = view, credentials, submit
         self._clocks, self._space, self._metric = clocks, space, transport_metric
         self._links: dict[int, PeerLink] = {}
@@ -43,7 +46,14 @@ class PeerStreams:
             self._tasks.pop(removed).cancel()
             self._links.pop(removed.node).remove_metric()
         for peer in sorted(peers - self._tasks.keys(), key=lambda each: each.node):
-            link = PeerLink(peer, self._view, self._credentials, self._submit, self._metric)
+            link = PeerLink(
+                peer,
+                self._view,
+                self._credentials,
+                self._submit,
+                self._metric,
+                self._get_allowance_s,
+            )
             self._links[peer.node] = link
             self._tasks[peer] = asyncio.create_task(link.run(), name=f"streams to node {peer.node}")
 

@@ -49,7 +49,7 @@ from mailraft.wire import errors
 
 log = logging.getLogger(__name__)
 
-# A leader that made contact within this time, which is several election timeouts, may still be
+# A leader that made contact within this time, which exceeds every election timeout, may still be
 # alive.
 LEADER_CONTACT_S = 5.0
 

@@ -14,7 +14,7 @@ from mailraft.node.replica import rejections
 from mailraft.node.replica.shard import PROBE_S, ReadPoint, Replica
 from mailraft.node.services.base import HandlerCall
 from mailraft.v1.common_pb2 import CONSISTENCY_LEASE, CONSISTENCY_LOCAL, CONSISTENCY_SESSION
-from mailraft.wire import errors
+from mailraft.wire import election_timeout, errors
 from mailraft.wire.deadlines import compute_fallback_time_s
 
 # A replica that has heard from no leader for this long assumes that the majority is down. The time
@@ -22,6 +22,8 @@ from mailraft.wire.deadlines import compute_fallback_time_s
 ELECTION_MAX_S = 4.0
 # This limits the wait of a replica that has a leader but cannot catch up with it.
 WAIT_MAX_S = 6.0
+# Both limits grow with the election timeout, of which a failover takes up to this many.
+TIMEOUTS_PER_FAILOVER = 3
 RETRY_PAUSE_S = 0.05
 
 _NOT_CONFIRMED = (errors.NoLeaderError, errors.NotLeaderError, errors.ReplicaLaggingError)
@@ -36,7 +38,9 @@ async def read(replica: Replica, call: HandlerCall, *, defer_fallback: bool) -> 
     if defer_fallback:
         return await _read_current(replica, call.deadline_s, call)
     now_s = call.node.now_s()
-    fallback_s = min(now_s + WAIT_MAX_S, compute_fallback_time_s(now_s, call.deadline_s))
+    allowance_s = election_timeout.get_allowance_s(call.node.policy())
+    wait_s = WAIT_MAX_S + TIMEOUTS_PER_FAILOVER * allowance_s
+    fallback_s = min(now_s + wait_s, compute_fallback_time_s(now_s, call.deadline_s))
     while True:
         try:
             return await _read_current(replica, fallback_s, call)
@@ -62,10 +66,11 @@ async def _read_current(replica: Replica, deadline_s: float, call: HandlerCall) 
     Raises QUORUM_UNAVAILABLE if the majority is down, and one of _NOT_CONFIRMED if a retry may soon
     succeed.
     """
-    if replica.leaderless_s() >= ELECTION_MAX_S:
+    allowance_s = election_timeout.get_allowance_s(call.node.policy())
+    if replica.leaderless_s() >= ELECTION_MAX_S + TIMEOUTS_PER_FAILOVER * allowance_s:
         raise rejections.make_no_quorum_error(replica.group)
     if not replica.leadership.leading:
-        deadline_s = min(deadline_s, call.node.now_s() + PROBE_S)
+        deadline_s = min(deadline_s, call.node.now_s() + PROBE_S + allowance_s)
     try:
         point = await replica.read(CONSISTENCY_LEASE, deadline_s=deadline_s)
     except errors.QuorumUnavailableError:

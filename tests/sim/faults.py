@@ -65,6 +65,21 @@ def draw_faults(rng: Random, nodes: int, from_s: float, until_s: float) -> list[
     return faults
 
 
+def draw_timeout_changes(rng: Random, nodes: int, from_s: float, until_s: float) -> list[Fault]:
+    """Return periods in which single nodes have an election timeout of up to 2 s."""
+    return [
+        Fault(
+            rng.uniform(from_s, until_s),
+            "long timeout",
+            (number,),
+            for_s=rng.uniform(0.1, 3.0),
+            amount=rng.uniform(1, 5),
+        )
+        for number in range(1, nodes + 1)
+        for _ in range(3)
+    ]
+
+
 class FaultInjector:
     """Schedules faults in a simulated world, and ends each after its duration."""
 
@@ -102,16 +117,23 @@ class FaultInjector:
             case "membership":
                 for group in world.groups:
                     world.change_members(group, fault.amount)
-            case "bad network":
-                world.network = replace(
-                    self._normal_network, drop=0.3 * fault.amount, duplicate=0.3, slow=0.2
-                )
-                world.after(fault.for_s, self._restore)
-            case "slow disk":
-                world.flush_s = (0.05, 0.1 + fault.amount)
-                world.after(fault.for_s, self._restore)
+            case "long timeout":
+                world.scale_timeouts(nodes[0], fault.amount)
+                world.after(fault.for_s, lambda: world.scale_timeouts(nodes[0], 1))
+            case "bad network" | "slow disk":
+                self._degrade(fault)
             case _:
                 self._cut(number, fault, set(nodes))
+
+    def _degrade(self, fault: Fault) -> None:
+        world = self.world
+        if fault.kind == "slow disk":
+            world.flush_s = (0.05, 0.1 + fault.amount)
+        else:
+            world.network = replace(
+                self._normal_network, drop=0.3 * fault.amount, duplicate=0.3, slow=0.2
+            )
+        world.after(fault.for_s, self._restore)
 
     def _cut(self, number: int, fault: Fault, side: set[int]) -> None:
         """Partition `side` from the other nodes. A one-way cut drops only what `side` sends."""

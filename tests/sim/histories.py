@@ -20,7 +20,7 @@ from dataclasses import dataclass, replace
 from random import Random
 
 from tests.sim.clients import Operation, SimClients
-from tests.sim.faults import Fault, FaultInjector, draw_faults
+from tests.sim.faults import Fault, FaultInjector, draw_faults, draw_timeout_changes
 from tests.sim.properties import check_all
 from tests.sim.witnesses import WitnessOperator
 from tests.sim.world import Network, World
@@ -40,6 +40,7 @@ COMPACTION = (
 # These rates differ by the greatest ratio at which leases are safe. Some of the clocks that are
 # drawn with `clock_skew` differ by more, and such a history has no LEASE reads.
 EXTREME_CLOCK_RATES = (0.8, 1.0)
+SMALL_WINDOW_BYTES = 64  # A few entries fill this window.
 CALM_S = 2.0  # The time before the first fault.
 HEAL_TIME_S = 15.0
 SHRINK_RUNS_MAX = 60
@@ -63,6 +64,7 @@ class HistoryPlan:
     apply_s: tuple[float, float] | None
     fault_time_s: float = FAULT_TIME_S
     clock_rates: tuple[float, ...] = ()
+    send_window_bytes: int = RaftSettings().send_window_bytes
     witnesses: int = 0  # How many of the nodes are witnesses at first.
 
 
@@ -89,7 +91,7 @@ def draw_plan(seed: int) -> HistoryPlan:
     draw = Random(seed)  # The world has its own generator with the same seed.
     nodes = draw.choice((1, 2, 3, 3, 3, 3, 4, 4, 5, 5))
     spares = draw.choice((0, 1, 2)) if nodes < 5 else 0
-    return HistoryPlan(
+    plan = HistoryPlan(
         seed,
         nodes,
         spares,
@@ -107,6 +109,13 @@ def draw_plan(seed: int) -> HistoryPlan:
         apply_s=draw.choice((None, (0.0, 0.002), (0.005, 0.05))),
         clock_rates=tuple(draw.choices(EXTREME_CLOCK_RATES, k=5)) if draw.random() < 0.75 else (),
     )
+    if draw.random() < 0.3:
+        changes = draw_timeout_changes(draw, nodes + spares, CALM_S, FAULT_TIME_S)
+        faults = sorted((*plan.faults, *changes), key=lambda fault: fault.at_s)
+        plan = replace(plan, faults=tuple(faults))
+    if draw.random() < 0.3:
+        plan = replace(plan, send_window_bytes=SMALL_WINDOW_BYTES)
+    return plan
 
 
 def draw_witness_plan(seed: int) -> HistoryPlan:
@@ -145,7 +154,11 @@ def run_history(
         clock_rates=plan.clock_rates,
         apply_s=plan.apply_s,
         # Followers are read so often that they would never batch with the default settings.
-        settings=RaftSettings(compaction=plan.compaction, apply_promptly_s=0.1),
+        settings=RaftSettings(
+            compaction=plan.compaction,
+            apply_promptly_s=0.1,
+            send_window_bytes=plan.send_window_bytes,
+        ),
     )
     if watch is not None:
         watch(world)

@@ -13,8 +13,9 @@ from tests.sim.scene import GROUP, SETTINGS, Scene
 from mailraft.internal.v1 import raft_pb2
 from mailraft.node.common.interfaces import HardState, SaveHardState, replica_id
 from mailraft.node.consensus.frames import is_bulk
-from mailraft.node.consensus.heartbeat import CLOCK_RATE_RATIO_MAX, PROMISE_S
+from mailraft.node.consensus.heartbeat import CLOCK_RATE_RATIO_MAX
 from mailraft.node.consensus.messages import FrameReceived
+from mailraft.node.consensus.promise_length import PROMISE_S
 
 parse_frame = raft_pb2.ExchangeRequest.FromString
 

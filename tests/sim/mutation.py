@@ -13,6 +13,7 @@ from dataclasses import dataclass
 from io import StringIO
 
 from tests.sim import lease_scenarios as leases
+from tests.sim import link_scenarios as links
 from tests.sim import witness_scenarios as witnesses
 from tests.sim.failover_scenarios import FAILOVER_SCENARIOS
 from tests.sim.histories import run_history
@@ -213,14 +214,14 @@ MUTANTS = (
     Mutant(
         "forget a promise at a restart",
         """promise
-        - environment.now + PROMISE_S
-        + environment.now - PROMISE_S""",
+        - environment.now + bound_s
+        + environment.now - bound_s""",
         leases.promise_outlasts_a_restart,
     ),
     Mutant(
         "renew no promise",
         """heartbeat
-        - self.expiry.at_s = now + PROMISE_S
+        - self.expiry.at_s = max(self.expiry.at_s, now + promise_s)
         + pass""",
         leases.promise_outlasts_a_short_election_timeout,
     ),
@@ -384,6 +385,83 @@ MUTANTS = (
         - / 1000 / CLOCK_RATE_RATIO_MAX
         + / 1000""",
         leases.slow_clock_within_the_bound,
+    ),
+    Mutant(
+        "resend overdue entries",
+        """replication
+        - self._queue_append(node, progress, size_bytes=0)
+        + self._raft.next_index[node] = self._find_first_unproven_index(node)""",
+        links.slow_entries_are_sent_once,
+    ),
+    Mutant(
+        "wait forever for lost entries",
+        """replication
+        - self._ask_for_acknowledgement(node, progress)
+        + pass""",
+        links.silently_lost_entries_are_sent_again,
+    ),
+    Mutant(
+        "probe after every rejection",
+        """replication
+        - if 0 < reply.stream_position < progress.probe_position:
+        + if False:""",
+        links.many_rejections_cause_one_probe,
+    ),
+    Mutant(
+        "cancel a probe before it is sent",
+        """replication
+        - self.needs_append = True
+        + pass""",
+        links.late_acknowledgement_keeps_the_probe,
+    ),
+    Mutant(
+        "require a stream position",
+        """send_window
+        - self.release_all()
+        + pass""",
+        links.old_release_reports_no_position,
+    ),
+    Mutant(
+        "restart with the default bound",
+        """promise
+        - environment.now + bound_s
+        + environment.now + 0.3""",
+        links.long_promise_outlasts_a_restart,
+    ),
+    Mutant(
+        "promise beyond the stored bound",
+        """promise_length
+        - min(self._wanted_s, self.bound_s)
+        + self._wanted_s""",
+        links.long_promise_waits_for_the_disk,
+    ),
+    Mutant(
+        "shorten an earlier promise",
+        """heartbeat
+        - max(self.expiry.at_s, now + promise_s)
+        + now + promise_s""",
+        links.long_promise_outlasts_a_shorter_one,
+    ),
+    Mutant(
+        "lower the bound at once",
+        """promise_length
+        - and now > self._may_lower_at_s
+        + and True""",
+        links.bound_outlasts_the_long_promises,
+    ),
+    Mutant(
+        "rely on a lost disk's promise",
+        """replication
+        - heartbeats.forget_promises()
+        + pass""",
+        links.lost_disk_ends_a_long_promise,
+    ),
+    Mutant(
+        "count a lost disk's late promise",
+        """heartbeat
+        - or ack.sequence <= self.forgotten_sequence
+        + or False""",
+        links.lost_disk_ends_a_long_promise,
     ),
     Mutant(
         "discard what one full voter has",

@@ -49,6 +49,7 @@ from mailraft.node.consensus.messages import (
     SnapshotArrived,
     TransferLeadership,
 )
+from mailraft.node.consensus.promise_length import PROMISE_S
 from mailraft.node.consensus.settings import RaftSettings
 from mailraft.node.engine.snapshot import SnapshotSource
 
@@ -89,6 +90,7 @@ class Scene:
         self.clock_rates: dict[int, float] = {}  # By node; the default is 1.
         self._clock_lag_s: dict[int, float] = {}
         self.seeds: dict[int, int] = {}  # The seed for a node's next start, if not its number.
+        self._promise_bounds_s: dict[int, float] = {}  # The bound that each node has stored.
         self.transcript: list[str] = []
         self.watch = SafetyMonitor()
         initial_configuration = Configuration(
@@ -125,7 +127,12 @@ class Scene:
         return replica_id(number, 1, witness=number in self._witnesses)
 
     def start(self, number: int) -> None:
-        host = RaftHost(number, seed=self.seeds.get(number, number), settings=self.settings)
+        host = RaftHost(
+            number,
+            seed=self.seeds.get(number, number),
+            settings=self.settings,
+            promise_bound_s=self._promise_bounds_s.get(number, PROMISE_S),
+        )
         stored = self.disks[number].load(GROUP)
         host.add_group(self.clock(number), GROUP, stored, self.disks[number].log(GROUP))
         self.watch.on_restart(GROUP, number, stored.hard_state.term)
@@ -152,6 +159,7 @@ class Scene:
         """Restart a node with an empty disk, under its old replica id."""
         self._note(f"n{number} restarts with an empty disk")
         self.disks[number] = SimDisk(node=number)
+        self._promise_bounds_s.pop(number, None)
         self.disks[number].create_group(
             GROUP, self.replica(number), self.initial_configuration, rejoining=True
         )
@@ -295,6 +303,19 @@ class Scene:
     def clock(self, number: int) -> float:
         """Return the time on a node's own clock."""
         return self.now - self._clock_lag_s.get(number, 0.0)
+
+    def scale_timeouts(self, number: int, factor: float) -> None:
+        """Change the election timeout of one node, until it restarts."""
+        self._note(f"n{number} scales its timeouts by {factor}")
+        self.hosts[number].scale_timeouts(self.clock(number), factor)
+
+    def store_promise_bound(self, number: int) -> None:
+        """Let a node store a new bound on its promises, if one is due."""
+        length = self.hosts[number].promise_length
+        if bound_s := length.begin_store(self.clock(number)):
+            self._note(f"n{number} stores a bound of {bound_s} s")
+            self._promise_bounds_s[number] = bound_s
+            length.on_stored(bound_s)
 
     def campaign(self, number: int) -> None:
         """Let an election timeout pass, and make this node the first to notice it."""

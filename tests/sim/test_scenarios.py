@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 from tests.sim.failover_scenarios import FAILOVER_SCENARIOS
 from tests.sim.lease_scenarios import LEASE_SCENARIOS
+from tests.sim.link_scenarios import LINK_SCENARIOS
 from tests.sim.membership_scenarios import MEMBERSHIP_SCENARIOS
 from tests.sim.scenarios import SCENARIOS, Scenario
 from tests.sim.snapshot_scenarios import SNAPSHOT_SCENARIOS
@@ -28,6 +29,7 @@ TESTDATA = Path(__file__).parent / "testdata"
         *MEMBERSHIP_SCENARIOS,
         *SNAPSHOT_SCENARIOS,
         *LEASE_SCENARIOS,
+        *LINK_SCENARIOS,
         *WITNESS_SCENARIOS,
     ],
     ids=lambda scenario: scenario.__name__,

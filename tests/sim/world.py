@@ -46,6 +46,7 @@ from mailraft.node.consensus.messages import (
     Ready,
     TransferLeadership,
 )
+from mailraft.node.consensus.promise_length import PROMISE_S
 from mailraft.node.consensus.settings import RaftSettings
 
 # These messages reveal that a term was adopted, so a later power failure must not lower the term.
@@ -85,6 +86,7 @@ class SimNode:
     stopped_s: float = 0.0  # The time of the pause, on the node's own clock.
     clock_rate: float = 1.0
     clock_ahead_s: float = 0.0
+    promise_bound_s: float = PROMISE_S  # This is stored, so it survives a crash.
 
 
 class Clients(Protocol):
@@ -209,7 +211,14 @@ class World:
             return
         self._notice(number)
         node.run_number += 1
-        node.host = RaftHost(number, seed=self.rng.getrandbits(64), settings=self.settings)
+        node.host = RaftHost(
+            number,
+            seed=self.rng.getrandbits(64),
+            settings=self.settings,
+            promise_bound_s=node.promise_bound_s,
+        )
+        if node.promise_bound_s != PROMISE_S:
+            self.scale_timeouts(number, 1)  # The setting may have changed during the outage.
         node.inbox, node.durable, node.flushing, node.flush_wanted = [], 0, False, 0
         node.step_due = node.stopped = False
         node.alarm_s = math.inf
@@ -267,6 +276,24 @@ class World:
                 self.clients.on_resume(node)
             node.host.on_stall(self._clock(node), self._clock(node) - node.stopped_s)
             self._step(node)
+
+    def scale_timeouts(self, number: int, factor: float) -> None:
+        """Change the election timeout of a running node, which stores its bound a little later."""
+        node = self.nodes[number]
+        if node.host is None or node.stopped:
+            return
+        self.note(f"n{number} scales its timeouts by {factor:.2f}")
+        node.host.scale_timeouts(self._clock(node), factor)
+        expiry_s = node.promise_bound_s / node.clock_rate
+        for delay_s in (0.2, expiry_s + 0.01):
+            self.after(delay_s, lambda: self._store_promise_bound(node))
+
+    def _store_promise_bound(self, node: SimNode) -> None:
+        if node.host is None:
+            return
+        if bound_s := node.host.promise_length.begin_store(self._clock(node)):
+            node.promise_bound_s = bound_s
+            node.host.promise_length.on_stored(bound_s)
 
     def transfer(self, group: int, target: int) -> None:
         leader = self.leader(group)

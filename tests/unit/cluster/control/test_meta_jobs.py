@@ -227,6 +227,19 @@ def test_purge_when_full_needs_feature_level_6(level: int) -> None:
     assert meta.map.policy.purge_when_full == (level == 6)
 
 
+@pytest.mark.parametrize(
+    ("level", "timeout_ms", "distributed_ms"),
+    [(5, 2_000, 0), (6, 399, 0), (6, 400, 400), (6, 4_000, 4_000), (6, 4_001, 0)],
+)
+def test_election_timeout_is_checked(level: int, timeout_ms: int, distributed_ms: int) -> None:
+    """The election timeout reaches the nodes only at level 6, and only within its limits."""
+    initial = make_initial_map()
+    initial.feature_level = level
+    meta = MetaDriver(initial)
+    meta.change("election_timeout_ms", election_timeout_ms=timeout_ms)
+    assert meta.map.policy.election_timeout_ms == distributed_ms
+
+
 def test_default_ack_accepted_requires_allow_accepted() -> None:
     """ACCEPTED can be the default only while allow_accepted is set, whichever is changed."""
     meta, accepted = MetaDriver(make_initial_map()), common_pb2.ACK_LEVEL_ACCEPTED
