@@ -75,6 +75,18 @@ def late_acknowledgement_keeps_the_probe() -> Scene:
     return scene
 
 
+def delayed_append_removes_nothing() -> Scene:
+    """An append that arrives again after its successor leaves the acknowledged log intact."""
+    scene = _start()
+    scene.propose(1, b"a")
+    delayed = list(scene.links[1, 3])
+    scene.propose(1, b"b")
+    scene.put(1, 3, delayed)
+    scene.deliver(1, 3)
+    expect(scene.log(3) == scene.log(1), "durable majority: n3 has removed an acknowledged entry")
+    return scene
+
+
 def old_release_reports_no_position() -> Scene:
     """A follower that repeats no stream positions gets more than one window, even after a loss."""
     scene = _start(replace(SETTINGS, send_window_bytes=2, message_bytes=1))
@@ -179,6 +191,7 @@ LINK_SCENARIOS: tuple[Scenario, ...] = (
     silently_lost_entries_are_sent_again,
     many_rejections_cause_one_probe,
     late_acknowledgement_keeps_the_probe,
+    delayed_append_removes_nothing,
     old_release_reports_no_position,
     long_promise_outlasts_a_restart,
     long_promise_waits_for_the_disk,

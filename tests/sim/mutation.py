@@ -72,6 +72,7 @@ MUTANTS = (
         """replication
         - previous, previous_term, entries = self._skip_existing_entries(previous, entries)
         + pass""",
+        links.delayed_append_removes_nothing,
     ),
     Mutant(
         "next index goes backwards",
