@@ -12,7 +12,8 @@ voters, using a request number that is unique to this process run. Each voter re
 is durable. A leader that receives the query also forgets what R has acknowledged to it, and from
 then on drops messages that arrive on R's earlier connections. R waits until *all* other voters have
 replied, all replies carry R's own configuration C, and R's term is at least as high as each of
-theirs. Call R's term t. R then uses its vote in t for itself. One of two conditions must hold.
+theirs. Call R's term t. R then uses its vote in t for itself, unless its disk records one. One
+of two conditions must hold.
 
 A. *The logs of R and of all other voters are empty.* An entry that was committed with R's help was
 stored on m disks, m - 1 of which belong to other voters. All of those are empty, so either no such
@@ -108,8 +109,8 @@ class Rejoin:
             return
         if self._can_finish():
             # The replica may have voted in this term or an earlier one, so it uses up this term's
-            # vote on itself.
-            raft.set_term(raft.term, raft.replica)
+            # vote on itself. An old copy of its disk may still have the real vote, which must stay.
+            raft.set_term(raft.term, raft.voted_for or raft.replica)
             raft.journal.end_rejoin()
             # The leader learns that rejoining has ended from an acknowledgement, but an idle leader
             # requests none, so send one now.
