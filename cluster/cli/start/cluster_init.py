@@ -43,7 +43,7 @@ async def init_cluster(
 
     connection = session.connection
     servers = [connection.target, *connection.fallbacks]
-    request = InitClusterRequest(shards=shards, validate_only=dry_run)
+    request = InitClusterRequest(shards=shards or 0, validate_only=dry_run)
     result = await initialize_cluster(servers, connection.credentials, request, timeout)
     nodes = list_members(result.map)
     replicas = min(len(each.replicas) for each in result.map.shards)

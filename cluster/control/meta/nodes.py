@@ -100,6 +100,7 @@ def _admit(transaction: Transaction, request: cluster_pb2.Node) -> meta_pb2.Meta
 def register(transaction: Transaction, command: meta_pb2.MetaCommand, _: int) -> meta_pb2.MetaReply:
     """Bind a node's name to a volume. Of two volumes that compete for it, the first one wins."""
     request = command.register_node.node
+    head = edit_head(transaction)
     _check_form(request)
     if not 1 <= len(request.registration_id) <= LABEL_MAX_CHARS:
         raise bad_field_error(f"node.registration_id: must have 1 to {LABEL_MAX_CHARS} characters")
@@ -121,7 +122,7 @@ def register(transaction: Transaction, command: meta_pb2.MetaCommand, _: int) ->
     registered.host = request.host
     if registered != existing:
         put(transaction, registered)
-        edit_head(transaction).epoch += 1
+        head.epoch += 1
     return meta_pb2.MetaReply(node=registered)
 
 
