@@ -12,7 +12,6 @@ import pytest
 
 from grpc_servers import IMPLEMENTATIONS, use_implementation
 from imap_client import ImapTestClient
-from imap_gateway import run_single_node
 from mailraft.accounts.addresses.resolver import AddressResolver
 from mailraft.client import AsyncClient
 from mailraft.client.ids import RequestIdGenerator
@@ -22,10 +21,11 @@ from mailraft.gateway.listeners.group import ListenerGroup
 from mailraft.gateway.lmtp.server import Lmtp
 from mailraft.v1 import account_pb2, blob_pb2, delivery_pb2, login_pb2, login_pb2_grpc
 from mailraft.wire import limits
-from mailraft.wire.credentials import Insecure, open_channel
+from mailraft.wire.credentials import Credentials, open_channel
 from mailraft.wire.memory import MIB, process_budget
 from memory_pressure import limit_memory
 from plain_stubs import ProcessStubs, decode_rpc_error
+from two_ports import serve_node_and_router
 from web_site import run_web_site
 
 
@@ -34,11 +34,14 @@ async def stubs(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterator
     """Yield plain stubs for a node, and check that its calls release all that they reserve."""
     reserved_bytes = process_budget.reserved_bytes
     with use_implementation(request.param):
-        async with run_single_node(tmp_path) as address:
-            async with AsyncClient(address, insecure=True) as client:
+        async with serve_node_and_router(tmp_path) as ports:
+            address = ports.addresses["node"]
+            async with AsyncClient(address, certs=ports.certs) as client:
                 await client.create_account("alice")
             options = [("grpc.max_send_message_length", -1)]
-            async with open_channel(address, Insecure(), options) as channel:
+            async with open_channel(
+                address, Credentials(ports.certs, "client"), options
+            ) as channel:
                 yield ProcessStubs(channel)
     assert process_budget.reserved_bytes <= reserved_bytes
 
@@ -81,7 +84,7 @@ async def test_calls_are_refused_but_not_administration(stubs: ProcessStubs) -> 
         await stubs.accounts.CreateAccount(request)
     await deliver(stubs)
     await upload(stubs)
-    with pytest.raises(grpc.aio.AioRpcError, match="LOGIN_FAILED"):
+    with pytest.raises(grpc.aio.AioRpcError, match="the password is wrong"):
         await check_password(stubs)
     usage = process_budget.measure_usage()
     assert usage["memtables"] > 0
