@@ -81,6 +81,7 @@ class SnapshotSource:
     def __init__(self, backend: Backend, state: GroupState, bodies_above: int = 0) -> None:
         """Pin the group's state, omitting the bodies of the entries up to index `bodies_above`."""
         self.applied: AppliedPosition = state.applied
+        self.pack_bytes = PACK_BYTES  # The caller may change this before it reads a pack.
         self.totals: SnapshotTotals | None = None  # Set after the last pack has been read.
         group, generation = state.group, state.metadata.generation
         prefix = state.state_prefix
@@ -107,7 +108,7 @@ class SnapshotSource:
 
     def encode(self, family: int, rows: Iterator[tuple[bytes, bytes]]) -> Iterator[SnapshotPack]:
         """Yield rows as the next packs of the snapshot, for a caller that adds to `scans`."""
-        for row_count, data in _split_into_packs(rows):
+        for row_count, data in _split_into_packs(rows, self.pack_bytes):
             sent = self._sent
             pack = build_pack(sent.pack_count, family, row_count, data)
             checksum = google_crc32c.extend(sent.crc32c, _CRC.pack(pack.crc32c))
@@ -207,7 +208,9 @@ class SnapshotSink:
             failpoints.hit("snapshot.after_table")
 
 
-def _split_into_packs(scan: Iterator[tuple[bytes, bytes]]) -> Iterator[tuple[int, bytes]]:
+def _split_into_packs(
+    scan: Iterator[tuple[bytes, bytes]], pack_bytes: int
+) -> Iterator[tuple[int, bytes]]:
     """Split a scan into batches of limited size, and yield their row counts and encoded rows."""
     parts: list[bytes] = []
     count = size_bytes = 0
@@ -217,7 +220,7 @@ def _split_into_packs(scan: Iterator[tuple[bytes, bytes]]) -> Iterator[tuple[int
         parts += (_ROW.pack(len(relative), len(value)), relative, value)
         count += 1
         size_bytes += _ROW.size + len(relative) + len(value)
-        if size_bytes >= PACK_BYTES or count >= PACK_ROWS:
+        if size_bytes >= pack_bytes or count >= PACK_ROWS:
             yield count, b"".join(parts)
             parts, count, size_bytes = [], 0, 0
     if count:

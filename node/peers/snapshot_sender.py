@@ -34,6 +34,10 @@ log = logging.getLogger(__name__)
 
 # The limit on unacknowledged bytes.
 WINDOW_BYTES = 4 * 1024 * 1024
+# gRPC widens its flow control window for the message that is being read, by at most 1 MiB. Packs of
+# that size therefore triple the bytes per round trip to a distant node.
+DISTANT_PACK_BYTES = 1024 * 1024
+DISTANT_ROUND_TRIP_S = 0.01
 # Between two responses, the receiver may have to flush, ingest and wait for a Raft step.
 STALL_S_MAX = 20.0
 # An interrupted transfer is attempted at least this often after its last progress. Other snapshots
@@ -203,6 +207,8 @@ class SnapshotSender:
         if status is None or not status.leading:
             raise SnapshotRejectedError("this replica is no longer the leader")
         source = self._store.snapshot(request.group)
+        if self._host.get_round_trip_s(get_node_number(request.replica)) > DISTANT_ROUND_TRIP_S:
+            source.pack_bytes = DISTANT_PACK_BYTES
         applied = source.applied
         configuration = self._host.configuration_at(request.group, applied.index)
         assert configuration is not None, "a group with a status has a configuration"

@@ -17,6 +17,7 @@ from tests.support.background import start_task
 from mailraft.internal.v1 import peer_service_pb2_grpc, snapshot_pb2
 from mailraft.node.common import failpoints
 from mailraft.node.consensus.compaction import CompactionLimits
+from mailraft.node.consensus.host import RaftHost
 from mailraft.node.consensus.settings import RaftSettings
 from mailraft.node.engine import keys, snapshot
 from mailraft.node.engine.snapshot import SnapshotPack
@@ -30,8 +31,10 @@ SMALL = RaftSettings(compaction=CompactionLimits(entries_max=8, follower_bytes_m
 
 
 @pytest.fixture
-async def nodes(tmp_path: Path) -> AsyncIterator[ThreeNodes]:
+async def nodes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[ThreeNodes]:
     """Yield a running cluster of three nodes with an elected leader."""
+    # On a busy machine, the nodes would seem distant, which changes the number of packs.
+    monkeypatch.setattr(RaftHost, "get_round_trip_s", lambda *_: 0.001)
     result = ThreeNodes(tmp_path, SMALL)
     for number in (1, 2, 3):
         await result.start(number)
@@ -184,6 +187,25 @@ async def test_a_misaddressed_offer_is_rejected(nodes: ThreeNodes) -> None:
         result = await send_offer(**wrong)
         assert result.verdict == snapshot_sender.REFUSED, wrong
         assert result.reason
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(120)
+async def test_a_distant_follower_gets_larger_packs(
+    nodes: ThreeNodes, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A snapshot crosses a long link in fewer messages, and results in the same state."""
+    sizes: list[int] = []
+
+    def record_size(pack: SnapshotPack) -> object:
+        sizes.append(pack.size_bytes)
+        return pack_to_wire(pack)
+
+    monkeypatch.setattr(snapshot_sender, "pack_to_wire", record_size)
+    monkeypatch.setattr(RaftHost, "get_round_trip_s", lambda *_: 0.08)
+    await nodes.start(await leave_behind(nodes, messages=15, size_bytes=200_000))
+    await wait_until(nodes.is_converged)
+    assert max(sizes) >= snapshot_sender.DISTANT_PACK_BYTES
 
 
 def test_a_feed_resumes_after_the_acknowledged_packs() -> None:
