@@ -166,9 +166,14 @@ build/postal-mime/.installed: $(addprefix tests/compat/examples/postal_mime/,pac
 	@cd $(@D) && npm ci --ignore-scripts --no-audit --no-fund --loglevel error
 	@touch $@
 
+build/jmap-jam/.installed: $(addprefix tests/compat/examples/jmap_jam/,package.json package-lock.json reply.mjs)
+	@mkdir -p $(@D) && cp $^ $(@D)
+	@cd $(@D) && npm ci --ignore-scripts --no-audit --no-fund --loglevel error
+	@touch $@
+
 .PHONY: examples
-examples: $(VENV) ## run the Node examples, the webhook example and the code in docs/api.md (needs npm, Postfix and root)
-	@if command -v npm >/dev/null; then $(MAKE) --silent build/node-example/.installed build/postal-mime/.installed; fi
+examples: $(VENV) ## run the Node examples, the webhook example, a JMAP client and the code in docs/api.md (needs npm, Postfix and root)
+	@if command -v npm >/dev/null; then $(MAKE) --silent build/node-example/.installed build/postal-mime/.installed build/jmap-jam/.installed; fi
 	@$(PYTEST) tests/compat/examples -k "not test_go"
 
 .PHONY: go-example

@@ -26,6 +26,7 @@ _SERVICES = (
     (MailProtocol.SUBMISSION, EndpointTls.IMPLICIT, "submissions", 465, 0),
     (MailProtocol.SUBMISSION, EndpointTls.STARTTLS, "submission", 587, 10),
     (MailProtocol.MANAGESIEVE, EndpointTls.STARTTLS, "sieve", 4190, 0),
+    (MailProtocol.JMAP, EndpointTls.IMPLICIT, "jmap", 8443, 0),  # The pages have port 443.
 )
 
 

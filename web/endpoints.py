@@ -2,6 +2,11 @@
 
 from dataclasses import dataclass
 from enum import StrEnum
+from typing import Self
+from urllib.parse import urlsplit
+
+from mailraft.gateway.jmap.settings import WELL_KNOWN_PATH
+from mailraft.wire.addresses import ascii_domain
 
 
 class MailProtocol(StrEnum):
@@ -11,6 +16,7 @@ class MailProtocol(StrEnum):
     POP3 = "pop3"
     SUBMISSION = "submission"
     MANAGESIEVE = "managesieve"
+    JMAP = "jmap"
 
 
 class EndpointTls(StrEnum):
@@ -30,6 +36,16 @@ class MailEndpoint:
     port: int
     tls: EndpointTls
 
+    @classmethod
+    def from_jmap_url(cls, url: str) -> Self:
+        """Returns the endpoint for the setting `jmap_url`. Raises ValueError."""
+        parts = urlsplit(url)
+        if parts.scheme == "https":
+            return cls(
+                MailProtocol.JMAP, parts.hostname or "", parts.port or 443, EndpointTls.IMPLICIT
+            )
+        return cls(MailProtocol.JMAP, parts.hostname or "", parts.port or 80, EndpointTls.NONE)
+
 
 @dataclass(frozen=True, slots=True)
 class MailEndpoints:
@@ -45,3 +61,13 @@ class MailEndpoints:
     def choose(self, protocol: MailProtocol) -> MailEndpoint | None:
         """Returns the endpoint that a client should use, or None if the protocol is not served."""
         return next(iter(self.select(protocol)), None)
+
+    @property
+    def jmap_session_url(self) -> str:
+        """The URL that a JMAP client needs, or "" if JMAP is not served."""
+        endpoint = self.choose(MailProtocol.JMAP)
+        if endpoint is None:
+            return ""
+        scheme, standard_port = ("http", 80) if endpoint.tls is EndpointTls.NONE else ("https", 443)
+        port = "" if endpoint.port == standard_port else f":{endpoint.port}"
+        return f"{scheme}://{ascii_domain(endpoint.host)}{port}{WELL_KNOWN_PATH}"

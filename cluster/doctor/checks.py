@@ -13,6 +13,7 @@ from mailraft.cluster.doctor.domains import check_domains
 from mailraft.cluster.doctor.findings import Finding
 from mailraft.cluster.doctor.health import check_cluster
 from mailraft.cluster.doctor.host import DiagnosedHost
+from mailraft.cluster.doctor.jmap import check_jmap
 from mailraft.cluster.doctor.name_service import check_dns
 from mailraft.cluster.doctor.ports import check_ports
 from mailraft.cluster.doctor.postfix import check_postfix
@@ -39,6 +40,7 @@ CHECKS: Mapping[str, Check] = {
     "services": check_services,
     "cold": check_cold_storage,
     "web": check_web,
+    "jmap": check_jmap,
     "postfix": check_postfix,
     "domains": check_domains,
     "delivery": check_delivery,

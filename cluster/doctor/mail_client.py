@@ -1,7 +1,8 @@
-"""The SMTP, LMTP and IMAP connections of the test delivery, to listeners of this host."""
+"""The SMTP, LMTP, IMAP and JMAP connections of the checks, to listeners of this host."""
 
 from __future__ import annotations
 
+import http.client
 import imaplib
 import ipaddress
 import smtplib
@@ -30,6 +31,14 @@ def connect_imap(gateway: GatewaySettings) -> imaplib.IMAP4:
     if listener == "imap" and gateway.tls_certificate is not None:
         imap.starttls(_create_context())
     return imap
+
+
+def connect_jmap(gateway: GatewaySettings, listener: str) -> http.client.HTTPConnection:
+    """Connect to the gateway's listener "jmap" or "jmaps"."""
+    connection = http.client.HTTPConnection("localhost")
+    plain = _connect_listener(gateway, listener)
+    connection.sock = _create_context().wrap_socket(plain) if listener == "jmaps" else plain
+    return connection
 
 
 def connect_lmtp(gateway: GatewaySettings) -> smtplib.SMTP:

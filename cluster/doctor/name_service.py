@@ -26,6 +26,7 @@ from mailraft.web.dns_records import (
     list_records,
     parse_dns_name,
 )
+from mailraft.web.endpoints import MailEndpoint, MailEndpoints
 from mailraft.wire.addresses import ascii_domain
 
 _STORED_DOMAINS_MAX = 20  # Each domain takes a dozen queries.
@@ -109,6 +110,7 @@ def _describe_server(
         "pop3s": gateway.pop3s_address,
         "pop3": gateway.pop3_address,
         "sieve": gateway.managesieve_address,
+        "jmap": "" if gateway.jmap_url else gateway.jmaps_address,
     }
     # Clients reach a local listener through a proxy, which serves the standard port.
     ports = {
@@ -120,7 +122,10 @@ def _describe_server(
         ports["submission"] = None
         if _serves_port_465(host):
             ports["submissions"] = None
-    return PublicServer(hostname, build_endpoints(hostname, ports))
+    endpoints = build_endpoints(hostname, ports).endpoints
+    if gateway.jmap_url:
+        endpoints += (MailEndpoint.from_jmap_url(gateway.jmap_url),)
+    return PublicServer(hostname, MailEndpoints(endpoints))
 
 
 def _serves_port_465(host: DiagnosedHost) -> bool:

@@ -48,6 +48,7 @@ from mailraft.cluster.process import settings
 from mailraft.cluster.process.log_level import LogLevel
 from mailraft.cluster.process.operating_system import require_linux
 from mailraft.common import file_status, private_files
+from mailraft.gateway.jmap.settings import WELL_KNOWN_PATH
 from mailraft.router.core.ring import WEIGHT_SHARE_MILLI
 from mailraft.v1 import cluster_pb2
 from mailraft.web.endpoints import MailProtocol
@@ -105,6 +106,7 @@ class LocalOptions:
         smtp_relay_settings: The gateway's settings for the TLS and the login of the relay.
         grpc: Start a gateway for the gRPC API even if it serves neither IMAP nor LMTP.
         listen_all: Let the router listen on all IPv4 addresses. It requires TLS.
+        jmap_port: The gateway's JMAP port; 0 picks a free one, and None disables it.
     """
 
     nodes: int | None = None
@@ -125,6 +127,7 @@ class LocalOptions:
     smtp_relay_settings: Mapping[str, str | bool | Path] = field(default_factory=dict)
     grpc: bool = False
     listen_all: bool = False
+    jmap_port: int | None = None
 
     @property
     def has_mail_ports(self) -> bool:
@@ -150,6 +153,7 @@ class LocalCluster:
         self.imap_address = self.lmtp_address = ""  # Empty if there is no gateway.
         self.sieve_address = ""  # Empty if the gateway does not serve ManageSieve.
         self.pop3_address = ""  # Empty if the gateway does not serve POP3.
+        self.jmap_address = ""  # Empty if the gateway does not serve JMAP.
         self.web_url = ""  # Empty if there is no web process.
         self._lock: int | None = None
         # The addresses that are not in the cluster map, by process name and setting.
@@ -172,6 +176,11 @@ class LocalCluster:
     def client_certs_folder(self) -> Path:
         """The directory to copy to a client on another machine. `listen_all` creates it."""
         return self.folder / "client-certs"
+
+    @property
+    def jmap_session_url(self) -> str:
+        """The URL that a JMAP client needs, or "" if the gateway does not serve JMAP."""
+        return f"http://{self.jmap_address}{WELL_KNOWN_PATH}" if self.jmap_address else ""
 
     @property
     def logs_folder(self) -> Path:
@@ -714,6 +723,11 @@ class LocalCluster:
             self.pop3_address = values["pop3_address"] = choose_address(
                 "pop3_address", self.options.pop3_port
             )
+        if (jmap_port := self.options.jmap_port) is not None:
+            # The default must not take a port that an earlier script has chosen for the pages.
+            wanted_port = 0 if jmap_port == self.options.web_port else jmap_port
+            self.jmap_address = choose_address("jmap_address", wanted_port)
+            values["jmap_address"] = self.jmap_address
         if self.options.insecure:
             values["insecure"] = True
         else:
@@ -736,6 +750,7 @@ class LocalCluster:
             MailProtocol.IMAP: self.imap_address,
             MailProtocol.POP3: self.pop3_address,
             MailProtocol.MANAGESIEVE: self.sieve_address,
+            MailProtocol.JMAP: self.jmap_address,
         }
         values = web.prepare_keys(directory, self.certs_folder) | {
             "server": self.router_address,

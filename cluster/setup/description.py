@@ -153,6 +153,7 @@ class Description(SettingsTable):
     cores: Cores = 1
     port: int = Field(default=7400, ge=1024, le=65_000)
     pop3: bool = False
+    jmap: bool = False
     submissions: bool = False  # This is submission on port 465, which a new description enables.
     grpc: bool = True  # Each host runs a gateway process for the gRPC API.
     backup: BackupDescription | None = None
@@ -246,6 +247,7 @@ class Description(SettingsTable):
             "imaps_address": "[::]:993",
             "managesieve_address": "[::]:4190",
             **({"pop3_address": "[::]:110", "pop3s_address": "[::]:995"} if self.pop3 else {}),
+            **({"jmaps_address": "[::]:8443"} if self.jmap else {}),
         }
 
     def has_web(self, host: HostDescription) -> bool:

@@ -33,7 +33,15 @@ ROUTER_METRICS_PORT, NODE_METRICS_PORT, GATEWAY_METRICS_PORT = 7500, 7501, 7511
 WEB_METRICS_PORT = 7521
 GRPC_METRICS_PORT = 7522
 # The gateway for the gRPC API takes all settings of the others, except those with these prefixes.
-_MAIL_LISTENER_PREFIXES = ("imap_", "imaps_", "pop3", "managesieve_", "tls_", "proxy_protocol_")
+_MAIL_LISTENER_PREFIXES = (
+    "imap_",
+    "imaps_",
+    "jmap",
+    "pop3",
+    "managesieve_",
+    "tls_",
+    "proxy_protocol_",
+)
 # The Postfix settings of the bundle refer to these listeners.
 POSTFIX_LISTENERS = {
     "lmtp_address": "127.0.0.1:2424",

@@ -24,6 +24,7 @@ _LISTENERS = {
     "pop3s_address": (MailProtocol.POP3, EndpointTls.IMPLICIT),
     "pop3_address": (MailProtocol.POP3, EndpointTls.STARTTLS),
     "managesieve_address": (MailProtocol.MANAGESIEVE, EndpointTls.STARTTLS),
+    "jmaps_address": (MailProtocol.JMAP, EndpointTls.IMPLICIT),
 }
 # A web process takes these settings from the gateways, so that both know the same users.
 _INHERITED = frozenset(
@@ -84,6 +85,12 @@ def list_endpoints(description: Description) -> MailEndpoints:
                 endpoints.append(MailEndpoint(protocol, name, port, tls))
         except ValueError as error:
             raise SettingsError(f"bad setting gateway.{setting}: {error}") from None
+    if jmap_url := description.gateway.get("jmap_url"):
+        endpoints = [each for each in endpoints if each.protocol is not MailProtocol.JMAP]
+        try:
+            endpoints.append(MailEndpoint.from_jmap_url(str(jmap_url)))
+        except ValueError as error:
+            raise SettingsError(f"bad setting gateway.jmap_url: {error}") from None
     if description.submissions:
         endpoints.append(
             MailEndpoint(MailProtocol.SUBMISSION, name, submissions.PORT, EndpointTls.IMPLICIT)

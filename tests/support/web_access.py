@@ -55,6 +55,7 @@ CASES = {
     **_read(_PUBLIC, "/static/", "style.css icon.svg"),
     **_read(_PUBLIC, "/mail/", "config-v1.1.xml apple.mobileconfig"),
     **_read(_PUBLIC, "/autodiscover/", "autodiscover.json autodiscover.json/v1.0/{address}"),
+    "GET /.well-known/jmap": _PUBLIC,
     "GET /.well-known/autoconfig/mail/config-v1.1.xml": _PUBLIC,
     "POST /autodiscover/autodiscover.xml": _PUBLIC,
     "POST /Autodiscover/Autodiscover.xml": _PUBLIC,

@@ -2,6 +2,7 @@
 
 from aiohttp import web
 
+from mailraft.gateway.jmap.settings import WELL_KNOWN_PATH
 from mailraft.web.autoconfig import apple, outlook, thunderbird
 from mailraft.web.autoconfig.syntax import parse_address
 from mailraft.web.core.context import WebContext
@@ -60,6 +61,15 @@ async def locate_autodiscover(context: WebContext) -> web.Response:
     # Outlook may send the password to this URL, so it is never built from the Host header.
     url = context.options.url.rstrip("/") + AUTODISCOVER_PATHS[0]
     return web.json_response({"Protocol": "AutodiscoverV1", "Url": url})
+
+
+@ROUTES.get(WELL_KNOWN_PATH, RouteAccess.PUBLIC)
+async def locate_jmap(context: WebContext) -> web.Response:
+    """Refers a client to a gateway. As a proxy, this process would see mail and passwords."""
+    url = context.options.endpoints.jmap_session_url
+    if not url:
+        raise WebError(404, "The administrator has not enabled JMAP.")
+    return web.Response(status=307, headers={"Location": url})
 
 
 def _get_endpoints(context: WebContext) -> MailEndpoints:

@@ -53,6 +53,7 @@ async def show_client_settings(context: WebContext) -> web.Response:
     return context.render(
         "account/client.html",
         address=address,
+        jmap_url=context.options.endpoints.jmap_session_url,
         endpoints=list(filter(None, map(choose, _PROTOCOLS))),
         has_profile="@" in address and (choose(MailProtocol.IMAP) or choose(MailProtocol.POP3)),
     )

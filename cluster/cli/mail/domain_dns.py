@@ -43,6 +43,7 @@ def dns(
         bool, typer.Option("--no-web", help="Omit the records that need a web process.")
     ] = False,
     output: OutputOption = Output.TABLE,
+    jmap: Annotated[bool, typer.Option("--jmap", help="Include the record for JMAP.")] = False,
 ) -> None:
     """Print the MX, SPF, DMARC, SRV and autoconfig records of a domain.
 
@@ -62,9 +63,9 @@ def dns(
         domain = records.parse_dns_name(domain)
         server = _find_server(domain) if hostname is None else records.assume_server(hostname)
         if pop3 and not server.endpoints.choose(MailProtocol.POP3):
-            added = records.build_endpoints(server.hostname, {"pop3s": None, "pop3": None})
-            endpoints = MailEndpoints(server.endpoints.endpoints + added.endpoints)
-            server = replace(server, endpoints=endpoints)
+            server = _add_services(server, "pop3s", "pop3")
+        if jmap and not server.endpoints.choose(MailProtocol.JMAP):
+            server = _add_services(server, "jmap")
         if web_host is not None:
             server = replace(server, web_url=f"https://{records.parse_dns_name(web_host)}")
         listed = records.list_records(domain, replace(server, web_url="") if no_web else server)
@@ -76,6 +77,11 @@ def dns(
         "records": [{**asdict(each), "ttl": records.TTL_S} for each in listed],
     }
     print_result(output, records.format_zone(listed), document)
+
+
+def _add_services(server: records.PublicServer, *labels: str) -> records.PublicServer:
+    added = records.build_endpoints(server.hostname, dict.fromkeys(labels))
+    return replace(server, endpoints=MailEndpoints(server.endpoints.endpoints + added.endpoints))
 
 
 def _find_server(domain: str) -> records.PublicServer:

@@ -49,7 +49,7 @@ TimeoutOption = Annotated[
 async def who(
     session: CommandSession, selectors: SelectorsArgument = None, timeout: TimeoutOption = TIMEOUT_S
 ) -> None:
-    """List the IMAP, POP3 and ManageSieve connections of all gateways.
+    """List the IMAP, JMAP, POP3 and ManageSieve connections of all gateways.
 
     The exit status is 3 if a gateway does not answer.
 

@@ -24,6 +24,7 @@ if TYPE_CHECKING:
 
 DEFAULT_PORT = 7400
 IMAP_PORT, POP3_PORT, LMTP_PORT, SIEVE_PORT, WEB_PORT = 1143, 1110, 2424, 4190, 8400
+JMAP_PORT = 8621
 POLL_INTERVAL_S = 0.5
 # A process that exits is restarted, unless the restarts become too frequent.
 RESTART_DELAY_S = 2.0
@@ -123,12 +124,15 @@ def up(
             "ports stay on loopback.",
         ),
     ] = False,
+    jmap_port: Annotated[
+        int, typer.Option(min=0, max=65_535, help="JMAP port; 0 picks a free one.")
+    ] = JMAP_PORT,
 ) -> None:
     """Run a local cluster until Ctrl-C.
 
     Starts the nodes, a router, a gateway for mail clients (IMAP, POP3 and ManageSieve) and mail
-    servers (LMTP), and the web pages if the extra `web` is installed. A gateway or web port that is
-    taken is replaced by a free one. The data is kept in --dir between runs.
+    servers (LMTP). With the extra `web`, it also serves JMAP and the web pages. A gateway or web
+    port that is taken is replaced by a free one. The data is kept in --dir between runs.
 
     Example: mailraft up --nodes 3 --port 7400
     """
@@ -154,6 +158,7 @@ def up(
             lmtp_port=lmtp_port,
             sieve_port=sieve_port,
             pop3_port=pop3_port,
+            jmap_port=jmap_port if find_spec("aiohttp") else None,
             smtp_relay=_check_relay(smtp_relay),
             smtp_relay_settings=_check_relay_settings(
                 smtp_relay=smtp_relay,
@@ -268,6 +273,7 @@ def _print_banner(
                 "router": address,
                 "imap": cluster.imap_address,
                 "pop3": cluster.pop3_address,
+                "jmap": cluster.jmap_session_url,
                 "lmtp": cluster.lmtp_address,
                 "managesieve": cluster.sieve_address,
                 "web": cluster.web_url,
@@ -296,6 +302,7 @@ def _print_banner(
         security += f", or STARTTLS (trust {directory}/certs/ca.pem)"
     cold_url = cluster.cold_settings.get("cold_url")
     cold_line = f"  cold storage    {cold_url} (see mailraft cold status)\n" if cold_url else ""
+    jmap_line = f"{'':18}JMAP at {cluster.jmap_session_url}\n" if cluster.jmap_address else ""
     web_lines = f"  web pages       Web at {cluster.web_url}\n" if cluster.web_url else ""
     if link:
         web_lines += f"                  log in once as an admin: {link}\n"
@@ -306,6 +313,7 @@ def _print_banner(
         f"{_describe_remote_access(cluster)}"
         f"  mail clients    IMAP at {cluster.imap_address}, security: {security}\n"
         f"                  POP3 at {cluster.pop3_address}\n"
+        f"{jmap_line}"
         "                  log in as alice, with the password that you set with:\n"
         f"                  mailraft account password alice{connection_options}\n"
         f"  mail filters    ManageSieve at {cluster.sieve_address}\n"

@@ -80,6 +80,11 @@ class WebSettings(LoginBackendSettings, MailLogSettings, TlsSettings, FrontendSe
             raise ValueError(
                 'trusted_proxies: required if a reverse proxy provides TLS, as in ["127.0.0.1"]'
             )
+        if self.endpoints.jmap_session_url.startswith(f"{self.url}/"):
+            raise ValueError(
+                "mail_endpoints: JMAP needs a host name or a port of its own, because attachments "
+                "must not share an origin with the pages"
+            )
         return self
 
     @property

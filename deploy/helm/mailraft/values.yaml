@@ -57,6 +57,8 @@ gateway:
   service: {type: ClusterIP}
   # The TLS Secret for mail clients. The default is a certificate of the cluster's own CA.
   tlsSecret: ""
+  # Whether the Service also has JMAP, over HTTPS on port 443.
+  jmap: false
   # The NetworkPolicy peers that may use LMTP and the other listeners for Postfix. These listeners
   # authenticate nobody, and are closed while the list is empty.
   postfixPeers: []

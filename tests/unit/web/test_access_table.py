@@ -179,7 +179,8 @@ async def table(tmp_path_factory):
         return await send(client, request, deadline_s)
 
     imap = MailEndpoint(MailProtocol.IMAP, "mail.example.org", 993, EndpointTls.IMPLICIT)
-    options = {"status": get_status, "endpoints": MailEndpoints((imap,))}
+    jmap = MailEndpoint.from_jmap_url("https://jmap.example.org")
+    options = {"status": get_status, "endpoints": MailEndpoints((imap, jmap))}
     async with run_web_site(tmp_path_factory.mktemp("web"), **options) as site:
         table, send = AccessTable(site), AsyncClient._send
         await site.store.create_account(COLLEAGUE)
@@ -269,7 +270,8 @@ async def read(table, route, kind, objects):
         caller, _ = await table.get_caller(kind)
         objects = objects | {"own_share": await table.add_object("share", caller)}
     reply = await table.send(route, kind, objects)
-    assert reply.status == (303 if route.path == "/" else 200), (kind, reply.text)
+    redirects = {"/": 303, "/.well-known/jmap": 307}
+    assert reply.status == redirects.get(route.path, 200), (kind, reply.text)
     assert not reply.location.startswith("/login"), kind
     assert not table.writes, kind
     if kind in FOREIGNERS or CASES[route.name].allowed == USERS:

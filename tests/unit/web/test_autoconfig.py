@@ -22,7 +22,9 @@ CONFIG, PROFILE = "/mail/config-v1.1.xml", "/mail/apple.mobileconfig"
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
 async def visitor(tmp_path_factory):
     """Yield a client without a session. The server has the account alice@example.org."""
-    endpoints = build_endpoints(HOST, dict.fromkeys(("imap", "imaps", "pop3s", "submission")))
+    endpoints = build_endpoints(
+        HOST, dict.fromkeys(("imap", "imaps", "pop3s", "submission", "jmap"))
+    )
     async with run_web_site(tmp_path_factory.mktemp("web"), endpoints=endpoints) as site:
         await site.add_user("alice@example.org")
         yield site.visit()
@@ -152,3 +154,9 @@ async def test_bad_address(visitor, address):
     config, profile, settings = await fetch_all(visitor, address)
     assert (config.status, profile.status) == (400, 400)
     assert find_texts(settings, "ErrorCode") == ["600"]
+
+
+async def test_jmap_clients_are_referred_to_the_gateway(visitor):
+    """The web process serves no JMAP itself."""
+    reply = await visitor.send("GET", "/.well-known/jmap")
+    assert (reply.status, reply.location) == (307, f"https://{HOST}:8443/.well-known/jmap")

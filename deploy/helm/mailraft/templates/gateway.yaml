@@ -20,6 +20,7 @@ secrets:
 
 {{- $all := dict "root" . "component" "gateway" }}
 {{- $mailPorts := dict "imap" 1143 "imaps" 1993 "pop3" 1110 "pop3s" 1995 "managesieve" 4190 }}
+{{- if .Values.gateway.jmap }}{{ $_ := set $mailPorts "jmaps" 8443 }}{{ end }}
 {{- $postfixPorts := dict }}
 {{- if .Values.gateway.postfixPeers }}
 {{- if not .Values.gateway.settings.domains }}
@@ -35,6 +36,7 @@ secrets:
 {{- end }}
 {{- include "mailraft.disruptionBudget" $all }}
 {{- $standardPorts := dict "imap" 143 "imaps" 993 "pop3" 110 "pop3s" 995 "managesieve" 4190 }}
+{{- if .Values.gateway.jmap }}{{ $_ := set $standardPorts "jmaps" 443 }}{{ end }}
 {{- include "mailraft.service" (dict "root" . "component" "gateway" "service" .Values.gateway.service "ports" $standardPorts) }}
 ---
 apiVersion: networking.k8s.io/v1

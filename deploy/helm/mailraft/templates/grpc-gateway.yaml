@@ -21,7 +21,7 @@ settings:
   grpc_certificate: node
 defaults:
   {{- range $name, $value := $gateway.settings }}
-  {{- if not (regexMatch "^(imap|pop3|managesieve|lmtp|postfix|tls|proxy_protocol|memory_budget)" $name) }}
+  {{- if not (regexMatch "^(imap|jmap|pop3|managesieve|lmtp|postfix|tls|proxy_protocol|memory_budget)" $name) }}
   {{ $name }}: {{ toJson $value }}
   {{- end }}
   {{- end }}

@@ -32,6 +32,8 @@ def test_options():
     assert all("xn--bcher-kva.example " in name for name in values)
     assert values["_pop3s._tcp.xn--bcher-kva.example SRV"] == "20 1 995 mx.example.net."
     assert values["autoconfig.xn--bcher-kva.example CNAME"] == "w.example.net."
+    with_jmap = list_values("example.org --jmap")
+    assert with_jmap["_jmap._tcp.example.org SRV"] == "0 1 8443 mail.example.org."
     assert "auto" not in str(list_values("example.org --no-web"))
     assert invoke("domain dns example.org --hostname example.org").stdout.count("v=spf1") == 1
 
@@ -52,10 +54,13 @@ def test_with_a_description(tmp_path, monkeypatch):
     administrator.create(*name_hosts(1))
     described = invoke("domain dns example.org")
     assert described.output == invoke("domain dns example.org --hostname mail.example.org").stdout
-    administrator.setup("--set=pop3=true", "--set=gateway.imaps_address=0.0.0.0:9993")
+    administrator.setup(
+        "--set=pop3=true", "--set=jmap=true", "--set=gateway.imaps_address=0.0.0.0:9993"
+    )
     values = list_values("example.net")
     assert values["example.net MX"] == "10 mail.example.org."
     assert values["_imaps._tcp.example.net SRV"] == "0 1 9993 mail.example.org."
+    assert values["_jmap._tcp.example.net SRV"] == "0 1 8443 mail.example.org."
     assert "_pop3._tcp.example.net SRV" in values
     assert "domain add example.net`" in invoke("domain dns example.net").stderr
 

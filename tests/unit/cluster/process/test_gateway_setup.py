@@ -41,6 +41,21 @@ async def test_lease_reads_can_be_disabled(values: dict[str, bool], expected: bo
     assert mocks["AsyncClient"].call_args.kwargs["lease_reads"] is expected
 
 
+def test_jmap_settings_are_validated() -> None:
+    """JMAP is off by default, needs TLS unless it is local, and allows only named origins."""
+    for values, problem in (
+        ({"jmap_address": "[::]:80"}, "must be a loopback address unless a proxy"),
+        ({"jmaps_address": "127.0.0.1:8443"}, "required if jmaps_address is set"),
+        ({"jmap_url": "https://jmap.example.org"}, "jmap_trusted_proxies: required"),
+        ({"jmap_trusted_proxies": ["127.0.0.1"]}, "an https URL is required"),
+        ({"jmap_allowed_origins": ["*"]}, "must be a URL without a path"),
+    ):
+        with pytest.raises(ValueError, match=problem):
+            build_gateway_settings(insecure=True, **values)
+    options = build_gateway_settings(insecure=True).build_jmap_options()
+    assert (options.address, options.tls_address, options.allowed_origins) == ("", "", [])
+
+
 def test_pop3_settings_are_validated() -> None:
     """POP3 needs TLS unless it is local, and a UIDL format that cannot repeat a UIDL."""
     for values, problem in (
