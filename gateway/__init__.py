@@ -1,4 +1,4 @@
-"""The gateway, which serves IMAP, POP3, LMTP and Postfix's lookup and authentication protocols.
+"""The gateway, which serves IMAP, JMAP, POP3, LMTP and Postfix's lookup and login protocols.
 
 The gateway reaches the store only through mailraft.client. Any number of gateways can run side by
 side, because all persistent state is in the cluster.

@@ -172,7 +172,7 @@ def test_import_linter_reports_violations(tmp_path: Path) -> None:
     }
     layers = [
         f"mailraft.{package}.{each.stem}"
-        for package in ("node", "gateway", "web", "cluster")
+        for package in ("node", "gateway", "gateway/jmap", "web", "cluster")
         for each in (ROOT / package).glob("[a-z]*")
         if each.suffix == ".py" or (each / "__init__.py").exists()
     ]
