@@ -81,38 +81,51 @@ class _Position(NamedTuple):
     quota_state: str = ""
 
 
+class _AccountSignal(asyncio.Event):
+    """An AccountWatcher that tells a stream which of its accounts may have changed."""
+
+    def __init__(self, notify: Callable[[], None]) -> None:
+        super().__init__()
+        self.changed: asyncio.Event = self
+        self._notify = notify
+
+    def set(self) -> None:
+        self._notify()
+
+    def account_deleted(self) -> None:
+        self._notify()
+
+
 class PushStream:
     """Follows the accounts of one user, until `close` is called."""
 
     def __init__(
         self, context: JmapContext, request: PushRequest, watching: AccountWatchRegistry
     ) -> None:
-        self.changed = asyncio.Event()
+        self._wakeup = asyncio.Event()
         self._context = context
         self._request = request
         self._watching = watching
         self._watches: dict[str, ExitStack] = {}
         self._positions: dict[str, _Position] = {}
+        self._outdated: set[str] = set()  # These accounts must be read again.
         self._is_closed = False
         self._retry_due_s = math.inf
-
-    def account_deleted(self) -> None:
-        """Look at the accounts again. AccountWatcher requires this method."""
-        self.changed.set()
 
     def close(self) -> None:
         """End the watches, and let `run` return."""
         self._is_closed = True
-        self.changed.set()
+        self._wakeup.set()
         for watch in self._watches.values():
             watch.close()
 
     async def start(self, last_event_id: str | None) -> None:
         """Read the current states. A client that has missed a change will receive all of them."""
+        self._mark_all()
         await self._collect_changes(self._request.types & {"Quota"})
         if last_event_id not in (None, self._event_id):
             self._positions.clear()
-            self.changed.set()
+            self._mark_all()
 
     async def run(
         self, send: Callable[[bytes], Awaitable[None]], check_login: Callable[[], Awaitable[None]]
@@ -126,8 +139,8 @@ class PushStream:
                 await check_login()
                 await send(b":\n\n")  # Only a write reveals that the client has vanished.
                 check_due_s = time.monotonic() + CHECK_INTERVAL_S
-                self.changed.set()
-            is_due = self.changed.is_set() or time.monotonic() >= self._retry_due_s
+                self._mark_all()
+            is_due = self._wakeup.is_set() or time.monotonic() >= self._retry_due_s
             if is_due and (event := await self._build_state_event()):
                 await send(event)
                 if self._request.closes_after_state:
@@ -139,7 +152,14 @@ class PushStream:
                 ping_due_s = time.monotonic() + ping_s
             with suppress(TimeoutError):
                 timeout_s = min(ping_due_s, check_due_s, self._retry_due_s) - time.monotonic()
-                await asyncio.wait_for(self.changed.wait(), timeout_s)
+                await asyncio.wait_for(self._wakeup.wait(), timeout_s)
+
+    def _mark(self, *account_ids: str) -> None:
+        self._outdated.update(account_ids)
+        self._wakeup.set()
+
+    def _mark_all(self) -> None:
+        self._mark(*self._context.user.accounts, *self._watches)
 
     @property
     def _event_id(self) -> str:
@@ -148,8 +168,6 @@ class PushStream:
     async def _build_state_event(self) -> bytes:
         if self._is_closed:
             return b""
-        self.changed.clear()
-        self._retry_due_s = math.inf
         changed = await self._collect_changes(self._request.types)
         if not changed:
             return b""
@@ -170,11 +188,15 @@ class PushStream:
                 self._watches.pop(account_id, ExitStack()).close()
                 self._positions.pop(account_id, None)
             except (errors.MailraftError, TimeoutError):
+                self._outdated.add(account_id)
                 self._retry_due_s = time.monotonic() + _RETRY_S
 
-        account_ids = {*self._context.user.accounts, *self._watches}
+        account_ids = sorted(self._outdated)
+        self._outdated.clear()
+        self._wakeup.clear()
+        self._retry_due_s = math.inf
         steps = (partial(collect, each) for each in account_ids)
-        await run_concurrently(steps, min(len(account_ids), _CONCURRENT_ACCOUNTS_MAX))
+        await run_concurrently(steps, _CONCURRENT_ACCOUNTS_MAX)
         return changed
 
     async def _advance(self, account: JmapAccount, types: frozenset[str]) -> dict[str, str]:
@@ -182,7 +204,8 @@ class PushStream:
         entry = account.entry
         if entry.id not in self._watches and not self._is_closed:
             self._watches[entry.id] = ExitStack()
-            watch = self._watching.watch(entry.name, entry.incarnation, self)
+            signal = _AccountSignal(partial(self._mark, entry.id))
+            watch = self._watching.watch(entry.name, entry.incarnation, signal)
             self._watches[entry.id].enter_context(watch)
         known = self._positions.get(entry.id, _Position())
         token, changed = await _list_changed_types(account, known.token)

@@ -42,7 +42,7 @@ async def test_one_request_composes_sends_and_files_an_email(site, user):
         return (await user.get("EmailSubmission", submission_id))["undoStatus"] == "final"
 
     await wait_until(is_final)
-    [transmitted] = site.relay.messages
+    [transmitted] = [each for each in site.relay.messages if user.name.encode() in each]
     assert b"hidden" not in transmitted
     assert "RCPT TO:<hidden@remote.test>" in site.relay.commands
     [email] = (await user.call("Email/get"))["list"]
@@ -106,3 +106,12 @@ async def test_the_vacation_response_is_the_out_of_office_reply(site, user):
     two_lines = {"subject": "a\nBcc: b"}
     assert await user.update("VacationResponse", "singleton", two_lines) == "invalidProperties"
     assert await user.destroy("VacationResponse", "singleton") == "singleton"
+
+
+async def test_a_submission_of_a_service_names_its_sent_copy(site, user):
+    """JMAP lists the mail that was sent through gRPC, and keeps the record that a retry needs."""
+    sent = await site.store.send(user.name, b"To: zoe@remote.test\n\nHello.\n")
+    submission = await user.get("EmailSubmission", sent.id)
+    assert (await user.call("Email/query"))["ids"] == [submission["emailId"]]
+    assert (await user.get("Identity", submission["identityId"]))["email"] == user.name
+    assert await user.destroy("EmailSubmission", sent.id) == "forbidden"
