@@ -118,13 +118,14 @@ async def _wait_for_members(driver: PodDriver, count: int) -> list[cluster_pb2.N
 
     async def list_settled_members():
         await asyncio.sleep(1)
+        # New nodes cause splits, which continue during the next steps of the test.
+        if any(not each.spec.HasField("split") for each in await admin.jobs(open_only=True)):
+            return []
         current = await admin.newest_map()
         members = [each for each in current.nodes if each.state != cluster_pb2.NODE_STATE_REMOVED]
         holders = {each.node_id for shard in current.shards for each in shard.replicas}
-        if len(members) != count or len(holders) != count or await admin.jobs(open_only=True):
-            return []
-        assert {len(shard.replicas) for shard in current.shards} == {3}
-        return members
+        is_replicated = all(len(shard.replicas) == 3 for shard in current.shards)
+        return members if is_replicated and len(members) == len(holders) == count else []
 
     async with AdminClient(ROUTER, credentials) as admin:
         members = await wait_until(f"{count} nodes have replicas", list_settled_members)
@@ -147,7 +148,7 @@ async def _refuse_two_nodes(driver: PodDriver) -> None:
 
 
 async def _renew(driver: PodDriver, directory: Path) -> None:
-    """Put in certificates that expire soon, and check that the CronJob's reach every server."""
+    """Put in certificates that expire soon, and check that every server gets a renewed one."""
     plane = driver.plane
     roles = {
         "node": Role.NODE,
