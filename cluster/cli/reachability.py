@@ -12,7 +12,7 @@ import grpc
 
 from mailraft.cluster.errors import CertificateError, UnreachableError
 from mailraft.cluster.ops.server_choice import choose_node_credentials
-from mailraft.v1 import cluster_pb2
+from mailraft.v1 import cluster_pb2, cluster_pb2_grpc
 from mailraft.wire.credentials import AnyCredentials, open_sync_channel
 from mailraft.wire.errors import FailedPreconditionError
 from mailraft.wire.probe import WrongServerError, probe_server
@@ -57,10 +57,10 @@ def find_node_credentials(address: str, credentials: AnyCredentials) -> NodeCred
     Raises UnreachableError if no node is reachable and the server does not relay calls.
     """
     with open_sync_channel(address, credentials) as channel:
-        get_map: Any = channel.unary_unary(_GET_MAP)
+        stub = cluster_pb2_grpc.ClusterServiceStub(channel)
         try:
-            response = cluster_pb2.GetClusterMapResponse.FromString(
-                get_map(b"", timeout=CONNECT_TIMEOUT_S)
+            response = stub.GetClusterMap(
+                cluster_pb2.GetClusterMapRequest(), timeout=CONNECT_TIMEOUT_S
             )
         except grpc.RpcError:
             return credentials  # The command's own call reports the cause.
@@ -76,7 +76,7 @@ def find_node_credentials(address: str, credentials: AnyCredentials) -> NodeCred
 
 def _can_relay(channel: grpc.Channel) -> bool:
     # The call names no node, so a router rejects it at once, even while the nodes are down.
-    relayed: Any = channel.unary_unary(add_prefix(_GET_MAP))
+    relayed: Any = channel.unary_unary(add_prefix(_GET_MAP), None, None)
     call = relayed.future(b"", timeout=CONNECT_TIMEOUT_S)
     return call.code() is not grpc.StatusCode.UNIMPLEMENTED
 
