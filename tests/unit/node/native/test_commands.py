@@ -248,6 +248,21 @@ def test_only_the_unsupported_command_falls_back_to_python(monkeypatch):
     assert [len(each.replies) for each in ran] == [1, 2]
 
 
+def test_a_move_with_keywords_falls_back_to_python():
+    """The native core must not apply the move alone, without the fields that it does not know."""
+    shard = RandomShard(random.Random(1))
+    append = {"account_id": "ann", "items": [{"body": {"sha256": bytes(32)}}]}
+    update = {
+        "account_id": "ann",
+        "messages": {"messages": [1]},
+        "add": [{"mailbox": 2}],
+        "remove": [1],
+        "add_keywords": ["$seen"],
+    }
+    assert shard.apply(shard.entry(shard.proposal("append", append))) == 1
+    assert shard.apply(shard.entry(shard.proposal("update_memberships", update))) == 0
+
+
 def test_rows_are_not_read_again_after_a_fallback(monkeypatch):
     """A fallback costs no reads for the commands that follow it."""
     shard = RandomShard(random.Random(1))
