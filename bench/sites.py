@@ -195,18 +195,20 @@ def report(trials: Sequence[SiteTrial], scale: SitesScale) -> Iterator[str]:
 
 
 def main(arguments: Sequence[str]) -> int:
-    """Run the benchmark, and return 1 if a full run exceeds its limits."""
+    """Run the benchmark. With --check, return 1 if a figure exceeds its limit."""
     parser = argparse.ArgumentParser(prog="bench sites", description=__doc__)
     parser.add_argument("--quick", action="store_true", help="run briefly; record nothing")
-    is_quick = parser.parse_args(arguments).quick
+    parser.add_argument("--check", action="store_true", help="fail if a figure exceeds its limit")
+    options = parser.parse_args(arguments)
     network.isolate_process()
-    scale = QUICK if is_quick else SitesScale()
+    scale = QUICK if options.quick else SitesScale()
     trials = asyncio.run(measure(scale))
     lines = list(report(trials, scale))
     print("\n".join(lines))
-    if is_quick:
+    if not options.quick:
+        figures.write("sites", [figures.format_provenance("make bench NAME=sites"), "", *lines])
+    if not options.check:
         return 0
-    figures.write("sites", [figures.format_provenance("make bench NAME=sites"), "", *lines])
     print(
         f"limits: a ratio of {LATENCY_RATIO_MAX} with leader_zones, "
         f"and {BYTES_PER_BYTE_MAX} bytes per byte at 20 Mbit/s"
