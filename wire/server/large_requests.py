@@ -19,6 +19,7 @@ from google.protobuf.descriptor import Descriptor, FieldDescriptor
 
 from mailraft.v1 import delivery_pb2 as pb
 from mailraft.wire import errors, feature_levels, limits, method_policies
+from mailraft.wire.memory import process_budget
 from mailraft.wire.server import call_memory
 from mailraft.wire.server.incoming import REQUEST_MAX_BYTES, receive_request
 from mailraft.wire.server.rate_limits import OpenCall
@@ -85,6 +86,8 @@ async def _receive(
                 await open_call.hold_large()
             return raw
     except TimeoutError:
+        if process_budget.limit_bytes is not None:
+            call_memory.LARGE_REQUESTS.rejections += 1
         raise errors.OverloadedError(
             "the server is busy with other large messages; send fewer at a time"
         ) from None

@@ -33,6 +33,7 @@ DELIVERIES = 32
 MESSAGE_BYTES = 25_000_000
 SMALL_MESSAGES = 200
 READERS = 4
+READ_PAUSE_S = 0.5
 RETRY_PAUSE_S = 0.5
 TEMPORARY_CODES = ("RESOURCE_EXHAUSTED", "UNAVAILABLE", "DEADLINE_EXCEEDED")
 CODE_NAMES = {each.value[0]: each.name for each in grpc.StatusCode}
@@ -86,7 +87,7 @@ class LargeMailLoad:
                 self.counts["reads"] += 3
             except (errors.OverloadedError, errors.UnavailableError, errors.DeadlineExceededError):
                 self.counts["failed reads"] += 1
-            await asyncio.sleep(0.1)
+            await asyncio.sleep(READ_PAUSE_S)
 
     async def _deliver(self, via: str, account: str) -> None:
         header = f"Received: by mx; {formatdate()}\r\nSubject: {account}\r\n\r\n".encode()
