@@ -77,7 +77,7 @@ def test_router_settings_are_recognized(node: Path) -> None:
     assert result.stdout == f"OK router listen 127.0.0.1:0 map {node.parent / 'map.json'}\n"
     result = _check(path, "--kind", "node")
     assert result.exit_code == ExitCode.USAGE
-    assert "bad setting node" in result.stderr
+    assert "bad setting data_dir" in result.stderr
 
 
 def _damage(file: str) -> Callable[[Path], object]:
