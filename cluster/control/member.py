@@ -14,7 +14,7 @@ from mailraft.cluster.control.map_follower import MapFollower
 from mailraft.cluster.control.meta.machine import MetaStateMachine
 from mailraft.cluster.control.metagroup import MetaGroup
 from mailraft.cluster.control.second_cluster import SecondClusterGuard
-from mailraft.cluster.control.seeds.registration import NodeRegistrar
+from mailraft.cluster.control.seeds.registration import NodeRegistrar, add_disabled_service
 from mailraft.cluster.control.topology.maps import ClusterMaps
 from mailraft.cluster.errors import TooOldError
 from mailraft.node.runtime.loop import now_s
@@ -98,7 +98,7 @@ class ClusterMember:
         address = routes.listen_address = await node.start(
             [AdminHandlers(meta, controller, jobs).service(), jobs.service()],
             self._forwarder.wrap_handlers,
-            registrar.add_to_server if registrar else None,
+            registrar.add_to_server if registrar else add_disabled_service,
         )
         if registrar is not None:
             node.start_task(registrar.declare_task())

@@ -120,5 +120,22 @@ class NodeRegistrar(seed_service_pb2_grpc.SeedServiceServicer):
             raise errors.NodeReachableError(f"another process may still be serving as {node.name}")
 
 
+def add_disabled_service(server: grpc.aio.Server) -> None:
+    """Refuse the seed service on a node with a map file, after the usual check of the role.
+
+    Such nodes may have their own certificates, so that none may register under another's name.
+    """
+
+    async def refuse(_request: object, context: Any) -> None:
+        await context.abort(grpc.StatusCode.UNIMPLEMENTED, "this node was started with a map file")
+
+    service = seed_service_pb2.DESCRIPTOR.services_by_name["SeedService"]
+    handler: Any = grpc.stream_unary_rpc_method_handler(refuse)
+    handlers = dict.fromkeys(service.methods_by_name, handler)
+    server.add_generic_rpc_handlers(
+        (grpc.method_handlers_generic_handler(service.full_name, handlers),)
+    )
+
+
 def _list_reported_fields(node: cluster_pb2.Node) -> tuple[str, ...]:
     return node.registration_id, node.address, node.zone, node.host

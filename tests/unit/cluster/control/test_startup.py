@@ -14,9 +14,11 @@ from mailraft.cluster.control import rejoin_signal, second_cluster, startup
 from mailraft.cluster.control.member import ClusterMember
 from mailraft.cluster.control.topology import mapfile
 from mailraft.cluster.control.topology.maps import ClusterMaps
-from mailraft.cluster.errors import NotReadyError, SecondClusterError
+from mailraft.cluster.errors import NotReadyError, SecondClusterError, SettingsError
 from mailraft.cluster.local import ports
+from mailraft.cluster.ops.cluster_init import initialize_cluster
 from mailraft.internal.v1 import peer_service_pb2_grpc, raft_pb2
+from mailraft.internal.v1.seed_service_pb2 import InitClusterRequest
 from mailraft.node.common.interfaces import replica_id
 from mailraft.node.peers.unknown_callers import UnknownCallers
 from mailraft.node.server import NodeOptions
@@ -117,6 +119,14 @@ async def test_a_node_that_nobody_calls_begins_a_cluster(node, monkeypatch):
         await node.start("existing")
     await node.start("auto")
     await wait_until(node.member._node.list_sole_groups)
+
+
+async def test_a_node_with_a_map_file_is_no_seed(node, monkeypatch):
+    """`mailraft cluster init` says so instead of waiting."""
+    monkeypatch.setattr("mailraft.cluster.control.seeds.probing.PROBE_TIMEOUT_S", 30)
+    await node.start("new")
+    with pytest.raises(SettingsError, match="not a node with the setting `join`"):
+        await initialize_cluster([node.address], Insecure(), InitClusterRequest(), 0)
 
 
 async def test_a_caller_without_a_map_prevents_the_start(node, monkeypatch):
