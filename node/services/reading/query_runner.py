@@ -264,6 +264,8 @@ def _is_self_contained(definition: ListDefinition) -> bool:
     """Return whether a list depends on nothing but the messages of the mailbox that it names."""
     if definition.collapse or not definition.named_mailbox:
         return False
+    if definition.sort_keywords:  # The keywords of a thread include those of its hidden messages.
+        return False
     message_filter = MessageFilter.FromString(definition.serialized_filter)
     return MESSAGE_CONDITIONS.issuperset(table_filter.list_conditions(message_filter))
 
