@@ -183,7 +183,8 @@ class Transport:
         settings, self._loop = self._settings, asyncio.get_running_loop()
         try:
             if settings.direct is None:
-                self.dispatcher = await self._connect_to_nodes() or await self._fall_back()
+                direct = await self._connect_to_nodes(node_probe.TIMEOUT_S)
+                self.dispatcher = direct or await self._fall_back()
             else:
                 self.dispatcher = await self._create_dispatcher(direct=settings.direct)
         except errors.UnavailableError:
@@ -203,13 +204,13 @@ class Transport:
             capabilities=self._capabilities,
         )
 
-    async def _connect_to_nodes(self) -> Dispatcher | None:
+    async def _connect_to_nodes(self, timeout_s: float) -> Dispatcher | None:
         """Return a direct dispatcher, or None if the targets respond but no node does."""
         dispatcher = await self._create_dispatcher(direct=True)
         self._capabilities = derive_capabilities(dispatcher.table.topology.map)
         is_usable = False
         try:
-            is_usable = await dispatcher.nodes.reaches_node(self._settings.targets)
+            is_usable = await dispatcher.nodes.reaches_node(self._settings.targets, timeout_s)
         finally:
             if not is_usable:
                 await dispatcher.close()
@@ -229,6 +230,6 @@ class Transport:
         while direct is None:
             await asyncio.sleep(next(pauses_s))
             with suppress(errors.MailraftError, OSError):  # Certificates may be being replaced.
-                direct = await self._connect_to_nodes()
+                direct = await self._connect_to_nodes(node_probe.BACKGROUND_TIMEOUT_S)
         self.dispatcher = direct
         self._watches = None

@@ -129,16 +129,17 @@ class Transport:
 
     def _probe_first(self) -> None:
         nodes = self._preferred.dispatcher.nodes
-        reaches_node = nodes.reaches_node()
+        reaches_node = nodes.reaches_node(node_probe.TIMEOUT_S)
         capabilities = derive_capabilities(nodes.balancer.table.topology.map)
         self._fallback.dispatcher.nodes.capabilities = capabilities
         self._record_probe(reaches_node)
 
     def _probe_again(self) -> None:
+        nodes = self._preferred.dispatcher.nodes
         reaches_node = False
         # gRPC raises ValueError if the client is closed meanwhile.
         with suppress(errors.MailraftError, OSError, ValueError):
-            reaches_node = self._preferred.dispatcher.nodes.reaches_node()
+            reaches_node = nodes.reaches_node(node_probe.BACKGROUND_TIMEOUT_S)
         self._record_probe(reaches_node)
 
     def _record_probe(self, reaches_node: bool) -> None:

@@ -82,7 +82,7 @@ class AsyncClusterView:
             await asyncio.wait(tasks)
         await self.pool.close()
 
-    async def reaches_node(self, targets: Sequence[str]) -> bool:
+    async def reaches_node(self, targets: Sequence[str], timeout_s: float) -> bool:
         """Return whether a node responds at its address in the map that the targets have sent."""
         probe = node_probe.NodeProbe(self.table.topology, targets)
         if not probe.is_needed:
@@ -91,7 +91,7 @@ class AsyncClusterView:
         async def ask(address: str) -> bool:
             node = self.pool.get_connection(address)
             try:
-                response = await node.unary(GET_MAP, probe.request, node_probe.TIMEOUT_S, ())
+                response = await node.unary(GET_MAP, probe.request, timeout_s, ())
             except errors.MailraftError:
                 return False
             return probe.is_from_node(response)

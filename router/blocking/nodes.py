@@ -139,7 +139,7 @@ class BlockingClusterView:
         finally:
             self._refresh_lock.release()
 
-    def reaches_node(self) -> bool:
+    def reaches_node(self, timeout_s: float) -> bool:
         """Return whether a node responds at its address in the map that the targets send.
 
         No other call may be running. Raises MailraftError if no target responds.
@@ -151,7 +151,7 @@ class BlockingClusterView:
             return True
         finished: queue.Queue[Any] = queue.Queue()
         futures = [
-            self._start_unary(address, GET_MAP, probe.request, node_probe.TIMEOUT_S)
+            self._start_unary(address, GET_MAP, probe.request, timeout_s)
             for address in probe.addresses
         ]
         try:

@@ -15,7 +15,9 @@ from mailraft.router.core.table import ClusterTopology
 from mailraft.v1 import cluster_pb2
 
 NODES_MAX = 5
-TIMEOUT_S = 1.0
+TIMEOUT_S = 1.0  # Calls wait for the first probe.
+# Each probe opens new connections, which takes several round trips and a name lookup.
+BACKGROUND_TIMEOUT_S = 5.0
 PAUSE_FIRST_S = 0.5
 PAUSE_MAX_S = 30.0
 

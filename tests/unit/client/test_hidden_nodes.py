@@ -63,6 +63,20 @@ async def test_the_router_is_used_until_a_node_responds(
         assert len((await call(client, "list_messages", "anna")).messages) == 1
 
 
+async def test_a_distant_node_is_reached_by_a_later_probe(
+    kind: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A client leaves the router even if no connection opens within the first probe's timeout."""
+    monkeypatch.setattr(node_probe, "TIMEOUT_S", 1e-6)
+    monkeypatch.setattr(node_probe, "PAUSE_FIRST_S", 0.02)
+    async with (
+        serve_node_and_router(tmp_path) as ports,
+        connect(kind, ports.addresses["router"], ports.certs) as client,
+    ):
+        await call(client, "cluster_map")
+        await wait_until(lambda: client._transport.dispatcher._direct)
+
+
 async def test_a_direct_client_never_uses_the_router(kind: Any, tmp_path: Path) -> None:
     """With direct=True, a client fetches only the map from its target."""
     async with (
