@@ -83,6 +83,17 @@ def test_leaders_return_only_after_a_node_has_stayed_healthy() -> None:
     world.expect_leaders({1: 6})
 
 
+def test_a_leader_that_must_leave_does_not_wait_for_a_recovery() -> None:
+    """A full disk loses its leaderships even if all other nodes have failed recently."""
+    world = ZonedWorld("abc")
+    world.prefer("a")
+    world.expect_leaders({1: 6})
+    observed = world.observations()
+    observed.reports[1].disk_full = True
+    observed.trends.recovering_nodes = frozenset({1, 2, 3})
+    assert set(list_transfers(observed).values()) == {2, 3}
+
+
 def test_drains_leave_the_zones_last() -> None:
     """Another zone leads only after all preferred nodes have been drained."""
     world = ZonedWorld("aac")

@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import AsyncIterator
 from contextlib import closing
 from pathlib import Path
+from unittest.mock import AsyncMock
 
 import grpc
 import pytest
@@ -23,6 +24,8 @@ from mailraft.v1 import account_pb2, blob_pb2, delivery_pb2, login_pb2, login_pb
 from mailraft.wire import limits
 from mailraft.wire.credentials import Credentials, open_channel
 from mailraft.wire.memory import MIB, process_budget
+from mailraft.wire.server import large_requests
+from mailraft.wire.server.rate_limits import CallerLimiter, CallerLimits
 from memory_pressure import limit_memory
 from plain_stubs import ProcessStubs, decode_rpc_error
 from two_ports import serve_node_and_router
@@ -96,6 +99,21 @@ async def test_an_unread_request_gets_its_error(stubs: ProcessStubs) -> None:
     with limit_memory("waiting_requests"), pytest.raises(grpc.aio.AioRpcError) as refusal:
         await deliver(stubs, 5 * MIB)
     assert decode_rpc_error(refusal.value).reason == "OVERLOADED"
+
+
+async def test_a_large_request_is_reserved_until_its_call_ends() -> None:
+    """Only the unused part of the reservation is released after the request has been read."""
+    pool = process_budget.pools["large_requests"]
+    used_bytes = pool.used_bytes
+    request = delivery_pb2.DeliverMessagesRequest()
+    request.deliveries.add().content.raw = bytes(5 * MIB)
+    context = AsyncMock()
+    context.read.return_value = request.SerializeToString()
+    path = large_requests.CONTENT_PATHS["/mailraft.v1.MessageService/DeliverMessages"]
+    with closing(CallerLimiter(CallerLimits()).open(None, None, streaming=False)) as open_call:
+        await large_requests.receive_mail_request(context, open_call, path)
+        assert pool.used_bytes == used_bytes + request.ByteSize()
+    assert pool.used_bytes == used_bytes
 
 
 @pytest.mark.slow

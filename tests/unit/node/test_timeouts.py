@@ -10,7 +10,9 @@ from tests.support.three_nodes import ThreeNodes, wait_until
 from mailraft.node.consensus.host import RaftHost
 from mailraft.node.consensus.promise_length import PROMISE_S, PromiseLength
 from mailraft.node.runtime import timeouts
+from mailraft.node.server import NodeOptions, _new_raft_host
 from mailraft.v1 import cluster_pb2
+from mailraft.wire.credentials import Insecure
 
 
 async def test_promises_grow_only_after_the_bound_is_stored(tmp_path: Path) -> None:
@@ -45,6 +47,13 @@ def test_a_damaged_bound_counts_as_the_highest(tmp_path: Path, content: bytes) -
     """A node that cannot tell what it has promised assumes the longest promise."""
     (tmp_path / timeouts.BOUND_FILE).write_bytes(content)
     assert timeouts.read_promise_bound_s(tmp_path) == 3.0
+
+
+def test_a_node_starts_with_its_stored_bound(tmp_path: Path) -> None:
+    """With the default bound, it would vote while a promise of its previous run is still valid."""
+    (tmp_path / timeouts.BOUND_FILE).write_bytes(b"1.5 1.5\n")
+    options = NodeOptions(data_dir=tmp_path, listen_address="127.0.0.1:0", credentials=Insecure())
+    assert _new_raft_host(1, options).promise_length.bound_s == 1.5
 
 
 @pytest.mark.slow
