@@ -32,7 +32,7 @@ _BLOB_ID: Final = re.compile(
     r"(?:(?P<message>M[0-9a-v]+)|(?P<upload>B[0-9a-v]+-[0-9a-v]+)-(?P<hash>[0-9a-f]{32}))"
     r"(?P<parts>(?:_[0-9]{1,4}(?:-[0-9]{1,4}){0,32}){0,8})"
 )
-_MEMORY_FACTOR: Final = 3  # Parsing or encoding a message copies it.
+_MEMORY_FACTOR: Final = 5  # Parsing or encoding a message copies it.
 _UPLOAD_DEADLINE_S: Final = 300.0
 
 

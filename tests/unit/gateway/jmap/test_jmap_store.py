@@ -62,6 +62,22 @@ async def test_the_grantee_of_one_mailbox_learns_no_stored_threads(site, user):
             await call_store(view, request)
 
 
+async def test_hidden_messages_do_not_affect_an_order_by_keyword(site, user):
+    """The grantee of one mailbox cannot tell that a hidden reply is flagged."""
+    owner = await site.add_user()
+    inbox = owner.mailboxes["inbox"]
+    await site.share(owner.name, user.name, "lr", mailbox_id=inbox)
+    await site.store.append(owner.name, [make_message("a"), make_message("b")])
+    await owner.store(make_message("hidden", "a"), "sent", keywords={"$flagged": True})
+    view = site.store.for_principal((await site.store.resolve_user(user.name)).principal)
+    key = {"property": search_pb2.SORT_PROPERTY_SOME_IN_THREAD_HAVE_KEYWORD, "keyword": "$flagged"}
+    query = query_pb2.MessageQuery(mailbox_id=inbox, sort=[key])
+    for client, expected in ((site.store, ["b", "a"]), (view, ["a", "b"])):
+        request = query_pb2.QueryMessagesRequest(account_id=owner.name, query=query)
+        rows = (await call_store(client, request)).rows
+        assert [each.message.derived.envelope.subject for each in rows] == expected
+
+
 async def test_moves_into_and_out_of_junk_are_lessons(site, user, monkeypatch):
     """As with IMAP, a move to the Trash teaches nothing."""
     verdicts = []
