@@ -14,7 +14,9 @@ MUTANTS = {
     "write to a foreign account": (
         "mailstore.messages.delivery", "ownership.check_owned(context.txn, account_id)", "pass", 0
     ),
-    "copy without the later changes": ("engine.forks", "_MirroredBatch(batch, fork)", "batch", 0),
+    "copy without the later changes": (
+        "engine.forks", "return batch if fork is None else", "return batch if True else", 0
+    ),
     "sweep a fork at a restart": ("engine.store", " - has_fork", "", 0),
     "vote while empty": ("runtime.hosting", "lost |= not is_witness(replica)", "pass", 0),
     "replace a fork with an empty replica": (
