@@ -92,6 +92,15 @@ async def test_defaults_are_safe():
     assert "mailraft-init" not in await _render("--is-upgrade")
 
 
+async def test_no_gateway_offers_lmtp_to_all_pods():
+    """Both kinds of gateway have a policy, because they share their environment variables."""
+    policies = await _render_all("NetworkPolicy")
+    for name in ("mailraft-gateway", "mailraft-grpc-gateway"):
+        [public] = [rule for rule in policies[name]["ingress"] if "from" not in rule]
+        assert {"port": 8080} in public["ports"]
+        assert {"port": 2424} not in public["ports"]
+
+
 @pytest.mark.parametrize(
     ("value", "cause"),
     [

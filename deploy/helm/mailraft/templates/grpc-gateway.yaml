@@ -34,4 +34,16 @@ secrets:
 {{- $gateway := dict "root" $ "component" "grpc-gateway" "zone" .name "values" $.Values.grpcGateway }}
 {{- include "mailraft.deployment" (set $gateway "pod" (include "mailraft.grpcGatewayPod" $gateway)) }}
 {{- end }}
-{{- include "mailraft.disruptionBudget" (dict "root" . "component" "grpc-gateway") }}
+{{- $all := dict "root" . "component" "grpc-gateway" }}
+{{- include "mailraft.disruptionBudget" $all }}
+{{- /* An inherited variable may open a listener that authenticates nobody, such as that for LMTP. */}}
+---
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata: {{- include "mailraft.metadata" $all | nindent 2 }}
+spec:
+  podSelector:
+    matchLabels: {{- include "mailraft.labels" $all | nindent 6 }}
+  policyTypes: [Ingress]
+  ingress:
+    - ports: [{port: 7400}, {port: 8080}, {port: 9400}]
