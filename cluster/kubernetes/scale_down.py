@@ -2,6 +2,10 @@
 
 The task compares the values with the live objects, so it also covers a rollback and the removal of
 a zone. If it fails, Helm changes nothing.
+
+It never deletes a volume claim. A decommission also succeeds for a node that a forced recovery has
+abandoned, whose volume may have the last copy of some mail. The volume also keeps a pod that is
+recreated just before its removal from joining as a new node.
 """
 
 from __future__ import annotations
@@ -14,6 +18,7 @@ from mailraft.cluster.kubernetes.api import KubernetesApi, is_terminating, list_
 from mailraft.cluster.kubernetes.release import HelmRelease
 from mailraft.cluster.ops.operator import AdminClient
 from mailraft.v1 import cluster_pb2, job_pb2
+from mailraft.wire.errors import MailraftError
 
 CLAIMS = "persistentvolumeclaims"
 CLAIM_PREFIX = "data-"
@@ -24,20 +29,23 @@ _log = logging.getLogger(__name__)
 async def decommission_surplus_nodes(
     api: KubernetesApi, admin: AdminClient, release: HelmRelease
 ) -> None:
-    """Move all replicas off the nodes that the values no longer have, and delete their volumes.
+    """Move all replicas off the nodes that the values no longer have.
 
-    The cluster is called only if there are such nodes, so that an upgrade can repair an outage.
+    The cluster is needed only if there are such nodes, so that an upgrade can repair an outage.
     """
     stateful_sets = api.select("statefulsets", release.node_labels)
-    claims = {
-        name.removeprefix(CLAIM_PREFIX): claim
+    owners = {
+        name.removeprefix(CLAIM_PREFIX)
         for name, claim in api.select(CLAIMS, release.node_labels).items()
         if not is_terminating(claim)
     }
     if not stateful_sets:
-        _check_retained_volumes(claims, release)
+        _check_retained_volumes(owners, release)
         return
     current = {name for each in stateful_sets.values() for name in list_pod_names(each)}
+    added = set(release.nodes) - current
+    if returning := added & owners:
+        await _check_returning_nodes(admin, returning)
     surplus = current - set(release.nodes)
     if not surplus:
         return
@@ -50,13 +58,24 @@ async def decommission_surplus_nodes(
             break
         await _check_remaining(admin, len(members) - len(leaving))
         await _decommission(admin, leaving, release.timeout_s)
-    removed = surplus & {each.name for each in nodes}
-    for name in sorted(surplus & claims.keys()):
-        # The volume of a removed node would keep a later pod of this name from joining. A volume
-        # that the cluster has never known is kept, because its contents are unknown.
-        if name in removed or claims[name]["status"]["phase"] == "Pending":
-            api.delete(CLAIMS, claims[name])
-            _log.info("deleted the volume claim of %s", name)
+
+
+async def _check_returning_nodes(admin: AdminClient, names: Collection[str]) -> None:
+    """Refuse to start a pod on the volume of a removed node, where it would never become ready."""
+    try:
+        nodes = (await admin.newest_map()).nodes
+    except (ClusterError, MailraftError) as error:
+        # After `kubectl scale`, the cluster may need these very nodes for its quorum.
+        _log.warning("cannot check whether the added nodes were removed: %s", error.message)
+        return
+    members = {each.name for each in nodes if each.state != cluster_pb2.NODE_STATE_REMOVED}
+    known = {each.name for each in nodes if each.name in names}
+    if removed := sorted(known - members):
+        claims = ", ".join(CLAIM_PREFIX + name for name in removed)
+        raise SettingsError(
+            f"these volume claims belong to removed nodes: {claims}",
+            "delete them if no mail is missing, or run `mailraft node add` (docs/kubernetes.md)",
+        )
 
 
 def _check_retained_volumes(owners: Collection[str], release: HelmRelease) -> None:
@@ -64,7 +83,8 @@ def _check_retained_volumes(owners: Collection[str], release: HelmRelease) -> No
     if omitted := sorted(set(owners) - set(release.nodes)):
         raise SettingsError(
             f"the values omit nodes that have a retained volume: {', '.join(omitted)}",
-            "install with the previous node.replicas and zones, and scale down afterwards",
+            "install with the previous node.replicas and zones; if these nodes were "
+            "decommissioned and no mail is missing, delete their volume claims instead",
         )
 
 

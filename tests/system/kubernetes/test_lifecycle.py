@@ -60,7 +60,7 @@ async def test_no_mail_is_lost_and_no_call_fails(tmp_path):
         async with deliveries.running():
             await deliveries.measure("install", _wait_for_members(driver, 3))
             await deliveries.measure("scale from 3 to 5", _scale(driver, 5))
-            await deliveries.measure("scale from 5 to 3", _scale(driver, 3))
+            await deliveries.measure("scale from 5 to 3", _scale(driver, 3, "node-3", "node-4"))
             await deliveries.measure("refuse to scale to 2", _refuse_two_nodes(driver))
             await deliveries.measure("renew the certificates", _renew(driver, tmp_path))
             await deliveries.measure("roll all pods", _roll(driver))
@@ -93,6 +93,7 @@ async def test_zones_survive_a_bad_upgrade_and_rollbacks(tmp_path):
         await _upgrade(driver, f"--set-json=zones={json.dumps(zones)}")
         await _wait_for_members(driver, 4)
         await driver.plane.helm("rollback", "mailraft", "1")
+        await _delete_claim(driver, "node-a-1")
         await _wait_for_members(driver, 3)
         # The name of the removed node is used again.
         await _upgrade(driver, f"--set-json=zones={json.dumps(zones)}")
@@ -134,11 +135,21 @@ async def _wait_for_members(driver: PodDriver, count: int) -> list[cluster_pb2.N
     return members
 
 
-async def _scale(driver: PodDriver, count: int) -> None:
+async def _scale(driver: PodDriver, count: int, *surplus: str) -> None:
     staying = driver.list_ready("router", "gateway") + driver.list_ready("node")[:3]
     await _upgrade(driver, f"--set=node.replicas={count}")
+    for node in surplus:
+        await _delete_claim(driver, node)
     await _wait_for_members(driver, count)
     assert not any(each.is_deleted for each in staying)
+
+
+async def _delete_claim(driver: PodDriver, node: str) -> None:
+    """Check that the chart has kept the volume claim of a removed node, and delete it."""
+    name = f"data-mailraft-{node}"
+    claim = driver.plane.objects["persistentvolumeclaims"][name]
+    assert "deletionTimestamp" not in claim["metadata"]
+    await driver.plane.kubectl("delete", "pvc", name, "--timeout=3m")
 
 
 async def _refuse_two_nodes(driver: PodDriver) -> None:

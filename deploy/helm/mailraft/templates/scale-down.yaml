@@ -1,6 +1,6 @@
 {{- define "mailraft.scaleDownRules" -}}
 - {apiGroups: [apps], resources: [statefulsets], verbs: [list]}
-- {apiGroups: [""], resources: [persistentvolumeclaims], verbs: [list, delete]}
+- {apiGroups: [""], resources: [persistentvolumeclaims], verbs: [list]}
 {{- end }}
 
 {{- $task := dict "root" . "component" "scale-down" "task" "scale-down" "rules" (include "mailraft.scaleDownRules" .) "hook" "pre-install,pre-upgrade,pre-rollback" }}

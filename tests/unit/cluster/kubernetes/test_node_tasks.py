@@ -1,4 +1,4 @@
-"""Tests when the tasks of the chart may delete the pod or the volume of a node."""
+"""Tests when the tasks of the chart may add, remove or restart a node."""
 
 from unittest.mock import AsyncMock
 
@@ -10,6 +10,7 @@ from mailraft.cluster.kubernetes import rolling_update
 from mailraft.cluster.kubernetes.scale_down import CLAIMS, decommission_surplus_nodes
 from mailraft.cluster.ops.operator import AdminClient
 from mailraft.v1 import admin_pb2, cluster_pb2, job_pb2
+from mailraft.wire.errors import NoLeaderError
 
 
 def _mock_cluster(count):
@@ -23,35 +24,60 @@ def _mock_cluster(count):
     return admin, cluster_map
 
 
-def _create_claims(phases):
+def _create_claims(count, replicas=None):
     api = MemoryApi()
-    api.add_stateful_set(len(phases))
-    for ordinal, phase in enumerate(phases):
-        api.create(
-            CLAIMS, {"metadata": {"name": f"data-node-{ordinal}"}, "status": {"phase": phase}}
-        )
+    api.add_stateful_set(replicas or count)
+    for ordinal in range(count):
+        api.create(CLAIMS, {"metadata": {"name": f"data-node-{ordinal}"}})
     return api
 
 
 async def test_an_upgrade_needs_no_running_cluster():
     """Without surplus nodes, the cluster is not called."""
     admin, _ = _mock_cluster(3)
-    await decommission_surplus_nodes(_create_claims(["Bound"] * 3), admin, RELEASE)
+    await decommission_surplus_nodes(_create_claims(3), admin, RELEASE)
     assert admin.mock_calls == []
 
 
-async def test_only_volumes_without_mail_are_deleted():
-    """A removed node and an unbound claim lose their claims, but an unknown volume is kept."""
-    api = _create_claims(["Bound"] * 5 + ["Pending"])
-    admin, cluster_map = _mock_cluster(4)
+async def test_removed_nodes_keep_their_volumes():
+    """Neither an earlier removal nor a successful decommission proves that a volume has no mail."""
+    api = _create_claims(5)
+    admin, cluster_map = _mock_cluster(5)
     cluster_map.nodes[3].state = cluster_pb2.NODE_STATE_REMOVED
+
+    def finish_job(_job_id, **_options):
+        cluster_map.nodes[4].state = cluster_pb2.NODE_STATE_REMOVED
+        return job_pb2.Job(state=job_pb2.JOB_STATE_SUCCEEDED)
+
+    admin.wait_for_job.side_effect = finish_job
     await decommission_surplus_nodes(api, admin, RELEASE)
-    assert list(api.objects[CLAIMS]) == [f"data-node-{ordinal}" for ordinal in (0, 1, 2, 4)]
+    admin.decommission.assert_awaited_once_with(5)
+    assert len(api.objects[CLAIMS]) == 5
+
+
+async def test_the_volume_of_a_removed_node_is_not_reused_by_accident():
+    """Scaling up is refused until the claim is deleted or the name is added again."""
+    api = _create_claims(3, replicas=2)
+    admin, cluster_map = _mock_cluster(3)
+    cluster_map.nodes[2].state = cluster_pb2.NODE_STATE_REMOVED
+    with pytest.raises(ClusterError, match="removed nodes: data-node-2"):
+        await decommission_surplus_nodes(api, admin, RELEASE)
+    await decommission_surplus_nodes(_create_claims(2), admin, RELEASE)
+    cluster_map.nodes.add(id=4, name="node-2")
+    await decommission_surplus_nodes(api, admin, RELEASE)
+
+
+async def test_scaling_up_can_restore_the_quorum(caplog):
+    """The nodes that `kubectl scale` has stopped may return while the cluster has no leader."""
+    admin, _ = _mock_cluster(3)
+    admin.newest_map.side_effect = NoLeaderError("the meta group has no leader")
+    await decommission_surplus_nodes(_create_claims(3, replicas=1), admin, RELEASE)
+    assert "has no leader" in caplog.text
 
 
 async def test_a_cancelled_decommission_keeps_the_volume():
     """A repeated upgrade joins the running job, and an earlier node of the name proves nothing."""
-    api = _create_claims(["Bound"] * 4)
+    api = _create_claims(4)
     admin, cluster_map = _mock_cluster(4)
     cluster_map.nodes.add(id=9, name="node-3", state=cluster_pb2.NODE_STATE_REMOVED)
     admin.jobs.return_value = [job_pb2.Job(id="j1", spec={"decommission": {"node_id": 4}})]
