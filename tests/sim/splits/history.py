@@ -40,15 +40,20 @@ ACCOUNTS = [
 HISTORY_S_MAX = 120.0
 
 
-def run_history(seed):
-    """Run the history of a seed and return its counts, or raise an exception for a violation."""
+def run_history(seed, *, loses_commit=False):
+    """Run the history of a seed and return its counts, or raise an exception for a violation.
+
+    With `loses_commit`, only a node that was cut off before the commit survives, which is rare.
+    """
     rng = Random(seed)
 
     async def run(directory):
         async with asyncio.timeout(HISTORY_S_MAX), asyncio.TaskGroup() as tasks:
             cluster = SplitCluster(directory, rng, tasks, witness=bool(seed % 2))
             try:
-                return await _History(cluster, witness=bool(seed % 2)).run()
+                return await _History(
+                    cluster, witness=bool(seed % 2), loses_commit=loses_commit
+                ).run()
             finally:
                 for number in list(cluster.running):
                     cluster.crash(number)
@@ -70,7 +75,8 @@ def list_messages(view, account):
 
 
 class _History:
-    def __init__(self, cluster, *, witness):
+    def __init__(self, cluster, *, witness, loses_commit):
+        self._loses_commit = loses_commit
         self.cluster, self.rng, self.counts = cluster, cluster.rng, Counter()
         self._full_nodes = (1, 2) if witness else (1, 2, 3)
         self._acknowledged = {each: set() for each in ACCOUNTS}  # These are SHA-256 hashes.
@@ -179,7 +185,7 @@ class _History:
         await self._wait_until_caught_up(parent)
         tokens = await split.wait_for_forks()
         committing = cluster.tasks.create_task(self._commit(split, tokens))
-        if rng.random() < 0.2:
+        if rng.random() < 0.2 or self._loses_commit:
             await self._lose_majority(split, [committing, *clients])
         else:
             await self._inject_fault(rng.choice((0, 0, 0.005, 0.02, 0.15, 0.5)))
@@ -254,10 +260,11 @@ class _History:
             if self.counts["lost disks"] and shard.id != split.parent:
                 await self._wait_until_caught_up(shard.id)
         node = cluster.running[rng.choice(self._full_nodes)]
-        if delay_s := rng.choice((0, 0.003, 0.01, 0.3)):
+        delay_s = rng.choice((0, 0.003, 0.01, 0.3))
+        if delay_s and not self._loses_commit:
             await asyncio.sleep(delay_s)
         cluster.isolate(node.number)
-        await asyncio.sleep(rng.choice((0, 0.3, 1.5)))
+        await asyncio.sleep(1.5 if self._loses_commit else rng.choice((0, 0.3, 1.5)))
         for task in tasks:
             task.cancel()
         for number in sorted(cluster.running.keys() - {node.number}):
