@@ -14,6 +14,7 @@ from mailraft.gateway.jmap.core.request import Invocation
 from mailraft.gateway.jmap.core.values import JsonObject, encode_json
 
 _INDEX: Final = re.compile(r"0|[1-9][0-9]{0,8}")
+_PATCH_LEVELS_MAX: Final = 4  # No data type has more levels of objects.
 
 
 def split_pointer(path: str) -> list[str]:
@@ -87,6 +88,8 @@ def _refuse(description: str) -> MethodError:
 
 def apply_patch(current: JsonObject, patch: JsonObject) -> JsonObject:
     """Return the properties that a PatchObject changes, with None for those that it resets."""
+    if any(key.count("/") >= _PATCH_LEVELS_MAX for key in patch):
+        raise SetError("invalidPatch", f"a path can have at most {_PATCH_LEVELS_MAX} levels")
     paths = {key: split_pointer(key) for key in patch}
     for shorter, longer in pairwise(sorted(paths.values())):
         if longer[: len(shorter)] == shorter:

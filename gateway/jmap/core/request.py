@@ -12,6 +12,7 @@ from mailraft.gateway.jmap.core import limits
 from mailraft.gateway.jmap.core.errors import HttpProblemError
 from mailraft.gateway.jmap.core.values import JsonObject
 
+_ID_MAX_CHARS: Final = 255  # RFC 8620 section 1.2 sets this limit.
 _SURROGATE: Final = re.compile(rb"\\u[dD][89a-fA-F]")
 _NESTING: Final = {ord("["): 1, ord("{"): 1, ord("]"): -1, ord("}"): -1, ord(","): 0}
 _OTHER_BYTES: Final = bytes(each for each in range(256) if each not in _NESTING)
@@ -112,6 +113,9 @@ def _parse_created_ids(value: object) -> dict[str, str] | None:
         return None
     if not isinstance(value, dict) or not all(isinstance(each, str) for each in value.values()):
         raise _refuse("createdIds must map creation IDs to IDs")
+    # Each reference to a creation ID can copy its value.
+    if any(len(each) > _ID_MAX_CHARS for each in value.values()):
+        raise _refuse(f"an ID in createdIds can have at most {_ID_MAX_CHARS} characters")
     return value
 
 

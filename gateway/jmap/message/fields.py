@@ -13,6 +13,7 @@ from mailraft.mime.compose import header
 from mailraft.mime.compose.submitted import parse_address_list
 from mailraft.mime.fields import HEADER_MAX_BYTES
 
+_ADDRESS_MAX_CHARS: Final = 320  # RFC 5321 section 4.5.3.1 limits the local part and the domain.
 # A line break must be a fold, or a value could add a field or end the header.
 _INVALID_RAW: Final = re.compile(r"\0|\r(?!\n[ \t])|(?<!\r)\n")
 # A draft may have an incomplete address, but it must not end its angle brackets.
@@ -51,6 +52,8 @@ def parse_addresses(given: JsonMembers, name: str) -> list[header.NamedAddress]:
 
 def is_address(text: str) -> bool:
     """Return whether a text is exactly one address with a domain, and without a name."""
+    if len(text) > _ADDRESS_MAX_CHARS:
+        return False
     try:
         parsed = parse_address_list("the address", text)
     except header.ComposeError:

@@ -23,6 +23,9 @@ _NEEDS_QUOTES: Final = re.compile(r'[\s"(),:;<>@\[\\\]]')
 _ADDRESSES_MAX: Final = 2_000
 _ADDRESS_FIELD_MAX_BYTES: Final = 256 * 1024
 _NORMALIZED_MAX_CHARS: Final = 4_096  # Normalization can take quadratic time.
+# A few bytes of a header can become a value that takes about this much memory.
+_OBJECT_BYTES: Final = 256
+_ITEM_BYTES: Final = 64
 _ADDRESS_FIELDS: Final = ("from", "sender", "reply-to", "to", "cc", "bcc")
 _LIST_FIELDS: Final = ("help", "unsubscribe", "subscribe", "post", "owner", "archive")
 # A field of RFC 5322 or RFC 2369 has only these forms besides Raw. Any other field has all.
@@ -86,6 +89,7 @@ class HeaderForms:
             if colon:
                 self._fields.append({"name": name.strip(), "value": value})
                 self._values.setdefault(name.strip().lower(), []).append(value)
+        count_output(len(header) + _OBJECT_BYTES * len(self._fields))
 
     def read(self, name: str) -> Any:
         """Return the value of `headers`, of a convenience property or of a `header:` property."""
@@ -96,10 +100,23 @@ class HeaderForms:
         assert wanted is not None
         values = self._values.get(wanted.field.lower(), [])
         self._count_output(len(name) + sum(len(each) + 8 for each in values))
-        parse = _PARSERS[wanted.form]
         if wanted.is_all:
-            return [parse(each) for each in values]
-        return parse(values[-1]) if values else None
+            return [self._parse(each, wanted.form) for each in values]
+        return self._parse(values[-1], wanted.form) if values else None
+
+    def _parse(self, raw: str, form: str) -> Any:
+        value = _PARSERS[form](raw)
+        self._count_output(_estimate_overhead_bytes(value))
+        return value
+
+
+def _estimate_overhead_bytes(value: object) -> int:
+    """Return the memory that a parsed value takes in addition to its text."""
+    if isinstance(value, list):
+        return _ITEM_BYTES * len(value) + sum(map(_estimate_overhead_bytes, value))
+    if isinstance(value, dict):
+        return _OBJECT_BYTES + sum(map(_estimate_overhead_bytes, value.values()))
+    return 0
 
 
 def normalize_text(text: str) -> str:

@@ -23,6 +23,7 @@ PART_PROPERTIES: Final = (
     *("disposition", "cid", "language", "location"),
 )
 _STEP_BYTES: Final = 256 * 1024  # The event loop can take the GIL between two steps.
+_FIRST_FIELD_MAX_BYTES: Final = 4_096
 _FIRST_FIELD: Final = re.compile(rb"(?:\xef\xbb\xbf)?(?:From [^\n]*\n)?[!-9;-~]+[ \t]*:")
 
 
@@ -53,7 +54,7 @@ def _is_part_property(name: str) -> bool:
 
 def is_message(beginning: bytes) -> bool:
     """Return whether a blob begins with a header field."""
-    return _FIRST_FIELD.match(beginning) is not None
+    return _FIRST_FIELD.match(beginning, endpos=_FIRST_FIELD_MAX_BYTES) is not None
 
 
 def extract_part(raw: bytes, part_id: str) -> bytes | None:

@@ -52,6 +52,7 @@ _NOTHING: Final = MessageFilter(size_below_bytes=0)
 _TERM: Final = re.compile(r"""(["'])((?:\\.|(?!\1)[^\\])*+)\1|\S+""")
 _MAILBOX_ID: Final = re.compile(r"F[1-9a-v][0-9a-v]{0,5}")
 _TEXT_MAX_CHARS: Final = 2_048
+_TERMS_MAX: Final = 128
 _POSITION_MAX: Final = 2**30
 _SNIPPETS_PER_PAGE: Final = 100
 _PREVIEW_MAX_BYTES: Final = 255
@@ -243,6 +244,9 @@ def _translate_text(field: search_pb2.TextField.ValueType, text: str) -> Message
         raise MethodError("unsupportedFilter", problem)
     terms = (re.sub(r"\\(.)", r"\1", e[2]) if e[1] else e[0] for e in _TERM.finditer(text))
     matches = [search_pb2.TextMatch(field=field, value=each) for each in terms if each.strip()]
+    if len(matches) > _TERMS_MAX:
+        problem = f"a search text can have at most {_TERMS_MAX} words and phrases"
+        raise MethodError("unsupportedFilter", problem)
     return _combine("AND", [MessageFilter(text=each) for each in matches])
 
 

@@ -25,6 +25,7 @@ class EmailUpdate(NamedTuple):
     removed_keywords: frozenset[str]
     added_mailboxes: frozenset[str]
     removed_mailboxes: frozenset[str]
+    undeleted_mailboxes: frozenset[str] = frozenset()
 
     @classmethod
     def compute(cls, call: MethodCall, current: JsonObject, patch: JsonObject) -> EmailUpdate:
@@ -44,6 +45,18 @@ class EmailUpdate(NamedTuple):
             old_mailboxes - mailboxes,
         )
 
+    def protect_from_expunge(self, message: Message) -> EmailUpdate:
+        """Return an update that also clears the Deleted flags if no other membership would remain.
+
+        A JMAP client cannot see these flags, and the next EXPUNGE would destroy the moved Email.
+        """
+        if self.added_mailboxes or not self.removed_mailboxes:
+            return self
+        kept = [e for e in message.memberships if e.mailbox_id not in self.removed_mailboxes]
+        if not all(each.deleted for each in kept):
+            return self
+        return self._replace(undeleted_mailboxes=frozenset(each.mailbox_id for each in kept))
+
     def build_request(
         self, messages: Sequence[Message]
     ) -> message_service_pb2.UpdateMembershipsRequest:
@@ -56,6 +69,8 @@ class EmailUpdate(NamedTuple):
             unchanged_since=max(each.modseq for each in messages),
         )
         request.messages.ids.ids.extend(each.id for each in messages)
+        for mailbox_id in sorted(self.undeleted_mailboxes):
+            request.deleted.add(mailbox_id=mailbox_id, deleted=False)
         return request
 
     async def record_lessons(self, call: MethodCall, messages: Sequence[Message]) -> None:

@@ -204,7 +204,9 @@ class WritableEmailType(EmailType, WritableType):
                 if others:
                     _, emails = await self.read([email_id], others[: limits.PROPERTIES_MAX])
                     current |= emails[0] if emails else {}
-                groups[EmailUpdate.compute(self.call, current, patch)].append(found[email_id])
+                update = EmailUpdate.compute(self.call, current, patch)
+                update = update.protect_from_expunge(found[email_id])
+                groups[update].append(found[email_id])
         return groups
 
     async def _update(self, update: EmailUpdate, messages: Sequence[Message]) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Sequence
 from typing import Final
 
@@ -83,7 +84,7 @@ class WritableSubmissionType(SubmissionType, SinglyWrittenType):
             _parse_envelope(given.enter("envelope", envelope), request)
         else:
             request.rcpt_to.extend(await self._list_recipients(email_id))
-        _check_recipients(request.rcpt_to)
+        await asyncio.to_thread(_check_recipients, request.rcpt_to[:])
         async with reserve_message(context.message_buffers, messages[email_id].size_bytes):
             response = await self._send(request, SubmittedEmail(email_id, identity_id))
         self.writes.record_unconditional(response.state)

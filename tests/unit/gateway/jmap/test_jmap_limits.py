@@ -10,8 +10,11 @@ import pytest
 
 from jmap_site import make_message
 from mailraft.gateway.jmap.core import buffers, limits
-from mailraft.gateway.jmap.core.errors import HttpProblemError
+from mailraft.gateway.jmap.core.errors import HttpProblemError, MethodError, SetError
+from mailraft.gateway.jmap.core.pointers import apply_patch
 from mailraft.gateway.jmap.core.request import parse_request
+from mailraft.gateway.jmap.message.fields import is_address
+from mailraft.gateway.jmap.message.parsing import BodyRequest, is_message, parse_email
 from mailraft.gateway.jmap.methods.table import METHODS
 from mailraft.wire import errors
 
@@ -177,3 +180,53 @@ async def test_a_full_pool_admits_work_only_after_a_release(monkeypatch):
             await pool.reserve(1).__aenter__()
     async with pool.reserve(1_000):
         assert pool.used_bytes == 1_000
+
+
+async def test_a_creation_id_cannot_stand_for_a_long_text(user):
+    """Each patch that refers to the creation ID would hold a copy of the text."""
+    for length, expected in ((255, 200), (256, 400)):
+        body = {"using": [], "methodCalls": [], "createdIds": {"a": "F" * length}}
+        assert (await user.fetch("POST", "/jmap/api", json=body))[0] == expected
+
+
+@pytest.mark.parametrize(
+    ("field", "name"),
+    [
+        (b"To:" + b"a@b," * 10, "header:To:asAddresses:all"),
+        (b"To:" + b"a@b," * 10, "header:To:asGroupedAddresses:all"),
+        (b"X:" + b"<ab>" * 30, "header:X:asMessageIds:all"),
+        (b"X:\n" * 10 + b"X:", "header:Absent"),
+    ],
+)
+async def test_a_parsed_header_counts_with_the_size_of_its_objects(field, name, monkeypatch):
+    """A few bytes of a header can become an object of hundreds of bytes."""
+    monkeypatch.setattr(limits, "RESPONSE_MAX_BYTES", 100_000)
+    request = BodyRequest((), False, False, False, 0)
+    line = field + b"\n"
+    assert name in parse_email(line + b"\n", "M1", [name], request)
+    with pytest.raises(MethodError, match="would exceed"):
+        parse_email(line * 100 + b"\n", "M1", [name], request)
+
+
+async def test_an_overlong_address_is_not_parsed():
+    """The recipients of one request could otherwise be ten megabytes of tokens."""
+    assert is_address("a" * 64 + "@example.org")
+    assert not is_address("a." * 200 + "a@example.org")
+
+
+async def test_only_the_beginning_of_a_blob_is_searched_for_a_field():
+    """The search runs on the event loop."""
+    assert is_message(b"a" * 997 + b":")
+    assert not is_message(b"a" * 100_000 + b":")
+
+
+async def test_a_patch_with_a_deep_path_is_refused_before_it_is_split():
+    """The paths of one request could otherwise have millions of tokens."""
+    with pytest.raises(SetError, match="at most 4 levels"):
+        apply_patch({}, {"a/b/c/d/e": True})
+
+
+async def test_the_words_of_a_search_text_are_limited(user):
+    """The gateway refuses them before it builds a condition for each."""
+    assert (await user.call("Email/query", filter={"text": "a " * 128}))["ids"] == []
+    assert await user.fail("Email/query", filter={"text": "a " * 129}) == "unsupportedFilter"
