@@ -25,6 +25,8 @@ from mailraft.wire import submissions
 RESTORE_PREFIX: Final = "restore/"
 # These documents record which messages and documents of their account are copies.
 JOURNAL_PREFIX: Final = "copy/journal/"
+# These documents are the Identity objects of JMAP (RFC 8621 section 6).
+IDENTITIES_PREFIX: Final = "$identities/"
 
 
 class Operation(enum.Enum):
@@ -79,6 +81,8 @@ KINDS: Final = (
     ACTIVE_SCRIPT := DataKind((ACTIVE_DOCUMENT,), _COPY, _COPY, _SKIP, _COPY),
     # A restore must not turn a reply on again that the user has turned off.
     OUT_OF_OFFICE := DataKind((f"{out_of_office.COLLECTION}/",), _COPY, _ADD, _SKIP, _COPY),
+    # The Bcc of an Identity must not receive the mail that the user of another account writes.
+    IDENTITIES := DataKind((IDENTITIES_PREFIX,), _COPY, _COPY, _SKIP, _COPY),
     SIEVE_ERROR_LOG := DataKind((ERRORS_DOCUMENT,), _COPY, _COPY, _SKIP, _COPY),
     # Without its record, a vacation reply or a quota warning would be sent again.
     SENT_MAIL_RECORDS := DataKind((f"{memory.VACATION}/", "quota/"), _COPY, _ADD, _SKIP, _COPY),

@@ -34,6 +34,7 @@ DEFAULT: Final[Permissions] = frozenset()
 _LOCKS_PREFIX: Final = "web/locks/"
 _WEB_PREFIX: Final = "web/"
 _SIEVE_PREFIX: Final = "sieve/"
+_IDENTITIES_PREFIX: Final = "$identities/"
 _DIRECTORY_PREFIXES: Final = ("domains/", "former-names/", "shares/", _LOCKS_PREFIX)
 # Gateways and the operator's commands act on these documents with their own rights.
 _INTERNAL_PREFIXES: Final = (
@@ -150,8 +151,9 @@ def _list_write_permissions(change: document_pb2.DocumentChange) -> tuple[Permis
     is_revocation = change.name.startswith(_WEB_PREFIX) and change.HasField("delete")
     if is_revocation or change.name.startswith(_DIRECTORY_PREFIXES):
         return (Permission.PROVISION,)
-    if change.name.startswith(_SIEVE_PREFIX):
+    if change.name.startswith((_SIEVE_PREFIX, _IDENTITIES_PREFIX)):
         # A script can discard new mail, and can redirect it to the caller or to anyone else.
+        # The Bcc of a JMAP Identity receives the mail that the user writes.
         return (Permission.READ, Permission.MODIFY, Permission.SEND)
     if change.name.startswith(_INTERNAL_PREFIXES):
         return (Permission.ALL,)

@@ -153,3 +153,33 @@ async def test_a_move_between_accounts_destroys_only_what_was_copied(site, user)
     )
     assert (await user.call("Email/query"))["ids"] == ids[1:]
     assert [each["keywords"] for each in (await owner.call("Email/get"))["list"]] == [{"a": True}]
+
+
+async def test_a_delegate_destroys_only_its_own_submissions(site, user):
+    """The owner keeps the record of the mail that the owner has submitted."""
+    owner = await site.add_user()
+    await site.share(owner.name, user.name, "lrswipte", send_as=True)
+    user.account_id = owner.account_id
+    [identity] = (await owner.call("Identity/get"))["list"]
+    draft = await owner.create("Email", owner.make_draft())
+    envelope = {
+        "mailFrom": {"email": owner.name, "parameters": {"HOLDFOR": "86400"}},
+        "rcptTo": [{"email": "zoe@remote.test"}],
+    }
+    values = {"identityId": identity["id"], "emailId": draft["id"], "envelope": envelope}
+    cancel = {"undoStatus": "canceled"}
+    for sender, expected in ((owner, "forbidden"), (user, "ok")):
+        held = await sender.create("EmailSubmission", values)
+        assert await sender.update("EmailSubmission", held["id"], cancel) == "ok"
+        assert await user.destroy("EmailSubmission", held["id"]) == expected
+
+
+async def test_new_rights_invalidate_the_mailbox_state_of_a_delegate(site, user):
+    """The rights in the whole account are part of myRights in every Mailbox."""
+    owner = await site.add_user()
+    await site.share(owner.name, user.name, "lr")
+    user.account_id = owner.account_id
+    state = await user.read_state("Mailbox")
+    assert (await user.call("Mailbox/changes", sinceState=state))["updated"] == []
+    await site.share(owner.name, user.name, "lrs")
+    assert await user.fail("Mailbox/changes", sinceState=state) == "cannotCalculateChanges"

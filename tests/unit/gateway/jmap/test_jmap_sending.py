@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from mailraft.accounts.documents import Treatment, get_kind
 from scripted_relay import wait_until
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
@@ -115,3 +116,14 @@ async def test_a_submission_of_a_service_names_its_sent_copy(site, user):
     assert (await user.call("Email/query"))["ids"] == [submission["emailId"]]
     assert (await user.get("Identity", submission["identityId"]))["email"] == user.name
     assert await user.destroy("EmailSubmission", sent.id) == "forbidden"
+
+
+async def test_an_identity_is_not_restored_into_another_account(site, user):
+    """Its Bcc would otherwise receive the mail that the owner of that account writes."""
+    values = {"email": user.name, "bcc": [{"email": "private@remote.test"}]}
+    created = await user.create("Identity", values)
+    documents = site.api.connect().list_documents(user.name, "")
+    [name] = [each.name async for each in documents if created["id"] in each.name]
+    kind = get_kind(name)
+    assert kind.restore_into is Treatment.SKIP
+    assert {kind.rename, kind.restore, kind.migrate} == {Treatment.COPY}
