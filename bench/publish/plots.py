@@ -33,6 +33,7 @@ STYLE = {
     "ytick.major.size": 0,
     **dict.fromkeys(("text.color", "axes.labelcolor", "xtick.color", "ytick.color"), INK),
 }
+LATENCY_TABLES = {"One site": 1, "Two sites": 3, "Three regions": 5}
 COMPARED_ROWS = {
     "API: deliveries in short runs": "deliver, 128 tasks, including deferred work, messages/s",
     "API: linearizable fetches": "fetch, linearizable, 32 tasks, messages/s",
@@ -47,7 +48,7 @@ def draw(result: RecordedResult) -> str:
     """Return the plot of a result."""
     title, draw_panels = {
         "compare": ("Operations per second: mailraft and other stores", _draw_comparison),
-        "tradeoffs": ("The cost of each consistency level", _draw_levels),
+        "tradeoffs": ("The median latency of each consistency level, ms", _draw_levels),
         "growth": ("A cluster grows from one node to five", _draw_growth),
     }[result.name]
     output = io.StringIO()
@@ -99,16 +100,21 @@ def _draw_comparison(figure: Figure, result: RecordedResult) -> str:
 
 
 def _draw_levels(figure: Figure, result: RecordedResult) -> str:
-    levels = [row[0] for row in result.tables[0][1:]]
-    first_read = levels.index("LINEARIZABLE")
-    groups = (("Writes", levels[:first_read], BLUE), ("Reads", levels[first_read:], GREEN))
-    columns = {"p50 ms": ": median latency, ms", "calls/s": " per second, 16 callers"}
-    panels, sentences = figure.subplots(2, 2, sharey="row", height_ratios=[5, 6]), []
-    for row, (kind, names, colour) in zip(panels, groups, strict=True):
-        for axes, (column, title) in zip(row, columns.items(), strict=True):
-            cells = {name: result.get(name, column) for name in names}
-            sentences.append(_draw_bars(axes, kind + title, cells, [colour]))
-            axes.set_xlim(0, 1.2 * max(parse_number(result.get(each, column)) for each in levels))
+    figure.set_figheight(7.6)
+    levels = [row[0] for row in result.tables[1][1:]]
+    writes = levels[: levels.index("LINEARIZABLE")]
+    colours = dict.fromkeys(levels, GREEN) | dict.fromkeys(writes, BLUE)
+    colours |= {level: GREY for level in levels if level.startswith("etcd")}
+    panels = figure.subplots(2, len(LATENCY_TABLES), sharey=True)
+    sentences = []
+    for row, caller in zip(panels, ("near", "far"), strict=True):
+        for axes, (topology, table) in zip(row, LATENCY_TABLES.items(), strict=True):
+            cells = {level: result.get(level, f"{caller}, ms", table) for level in levels}
+            title = f"{topology}, {caller} caller"
+            sentences.append(_draw_bars(axes, title, cells, list(colours.values())))
+    longest = max(axes.get_xlim()[1] for axes in panels.flat)
+    for axes in panels.flat:
+        axes.set_xlim(0, longest)
     return " ".join(sentences)
 
 

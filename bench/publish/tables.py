@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Sequence
 
 from bench import figures
 
@@ -46,6 +47,13 @@ class RecordedResult:
         if rows:
             chosen = [[self.get(row, n, table) for n in range(len(headings))] for row in rows]
         return "\n".join(figures.table(headings, chosen))
+
+    def join(self, *columns: str, tables: Sequence[int]) -> str:
+        """Format the given columns of several tables that have the same rows."""
+        sources = {heading: table for table in tables for heading in self.tables[table][0]}
+        names = [cells[0] for cells in self.tables[tables[0]][1:]]
+        rows = [[self.get(name, each, sources[each]) for each in columns] for name in names]
+        return "\n".join(figures.table(columns, rows))
 
     @property
     def conditions(self) -> str:
