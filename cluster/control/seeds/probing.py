@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 
 import grpc
 
+from mailraft.cluster.control.seeds.volume import find_member
 from mailraft.cluster.errors import NotReadyError, SecondClusterError
 from mailraft.internal.v1 import meta_pb2, seed_service_pb2, seed_service_pb2_grpc
 from mailraft.v1 import cluster_pb2
@@ -94,6 +95,12 @@ async def register(
         cluster_id=cluster_map.cluster_id, registration=registration
     )
     reason = "no leader of the meta group responds"
+    member = find_member(cluster_map, registration.node.name)
+    if member is not None and member.address != registration.node.address:
+        reason += (
+            "; a new address needs a quorum of the other nodes, so start them, or set "
+            f"advertise_address back to {member.address}"
+        )
     for address in list_meta_addresses(cluster_map):
         try:
             async with open_channel(address, credentials) as channel:

@@ -251,6 +251,18 @@ def test_a_replaced_process_is_rejected_and_stops(meta):
     assert maps.epoch < meta.map.epoch
 
 
+async def test_a_new_address_without_a_quorum_names_the_previous_one(seeds):
+    """If all nodes have changed their addresses, they wait until the operator reverts that."""
+    cluster_map = (await seeds.create()).map
+    member = cluster_map.nodes[0]
+    moved = joining.build_registration(node(1, address="new:1"), member)
+    with pytest.raises(NotReadyError, match=f"advertise_address back to {member.address}"):
+        await probing.register(cluster_map, moved, Insecure())
+    unchanged = joining.build_registration(member, member)
+    with pytest.raises(NotReadyError, match=r"meta group responds$"):
+        await probing.register(cluster_map, unchanged, Insecure())
+
+
 def test_an_empty_volume_does_not_replace_the_only_copy(meta, tmp_path):
     """The shard would report its accounts as unknown."""
     meta.record(2, 9, 1)
