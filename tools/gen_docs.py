@@ -78,6 +78,7 @@ CONFIGURATION = f"""# Configuration
 A process reads its settings from one TOML file (`--config FILE`) and from environment variables,
 which override the file. Either source is sufficient. Relative paths in the file are resolved
 against the file's directory, and those in the environment against the current directory.
+In a variable, write an array or an object as JSON: `MAILRAFT_JOIN='["a:7400", "b:7400"]'`.
 
 A size is a number of bytes, or text with a binary unit: `"512K"`, `"256 MB"`, `"1.5G"`, `"2T"`. A
 duration is a number in the unit that ends the setting's name (`_s` or `_ms`), or text with its own

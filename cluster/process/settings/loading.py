@@ -5,12 +5,13 @@ from __future__ import annotations
 import difflib
 import os
 import tomllib
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from types import UnionType
 from typing import Annotated, Any, Literal, TypeVar, Union, get_args, get_origin
 
+import pydantic_settings
 from pydantic import BaseModel, ValidationError
 
 from mailraft.cluster import toml_format
@@ -48,7 +49,10 @@ def load(kind: type[S], path: Path | None) -> S:
     try:
         return kind(**_resolve_paths(kind, read_file(path), (path or Path()).absolute().parent))
     except ValidationError as error:
-        raise SettingsError(_format_validation_error(error, path, kind)) from None
+        message = _format_validation_error(error, path, kind, variables=os.environ)
+        raise SettingsError(message) from None
+    except pydantic_settings.SettingsError as error:
+        raise SettingsError(_format_environment_error(error, kind)) from None
 
 
 def validate(kind: type[M], values: Mapping[str, Any], path: Path, *, table: str = "") -> M:
@@ -178,8 +182,21 @@ def dump(path: Path, values: Mapping[str, object]) -> None:
     path.write_text(toml_format.format_document(values), "utf-8")
 
 
+def _format_environment_error(error: pydantic_settings.SettingsError, kind: type[BaseModel]) -> str:
+    # The library names the setting only in the text of its error.
+    for name in kind.model_fields:
+        if f'"{name}"' in str(error):
+            problem = 'an array or an object must be JSON, such as ["a", "b"]'
+            return f"bad setting {name} in the environment: {problem}"
+    return f"bad setting in the environment: {error}"
+
+
 def _format_validation_error(
-    error: ValidationError, path: Path | None, kind: type[BaseModel], table: str = ""
+    error: ValidationError,
+    path: Path | None,
+    kind: type[BaseModel],
+    table: str = "",
+    variables: Collection[str] = (),
 ) -> str:
     # Report a misspelled name first, because it also explains why the correct one is missing.
     problems = error.errors(include_url=False)
@@ -208,6 +225,11 @@ def _format_validation_error(
         else _format_actual_value(first["input"])
     )
     location = f" in {path}" if path is not None else ""
+    keys = [part for part in name.split(".") if not part.isdigit()]
+    variable = ENV_PREFIX + "__".join(keys).upper()
+    if location and variable in variables and first["type"] != "extra_forbidden":
+        # The variable overrides the file, so correcting the file would not help.
+        location = f" in {variable}"
     more = f" ({len(others)} more)" if others else ""
     name = f"{table}.{name}" if table else name
     return f"bad setting {name}{location}: {problem}{actual}{more}"

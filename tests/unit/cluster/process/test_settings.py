@@ -40,6 +40,23 @@ def test_the_environment_overrides_the_file(
     assert (loaded.listen_address, loaded.log_level) == ("127.0.0.1:9", "debug")
 
 
+@pytest.mark.parametrize(
+    ("variable", "value", "expected"),
+    [
+        ("MAILRAFT_JOIN", "a:7400,b:7400", "join in the environment: .* must be JSON"),
+        ("MAILRAFT_JOIN", '["a"]', "join.0 in MAILRAFT_JOIN: must be HOST:PORT"),
+        ("MAILRAFT_LISTEN_ADDRESS", "7400", "listen_address in MAILRAFT_LISTEN_ADDRESS: must be"),
+    ],
+)
+def test_an_invalid_variable_is_not_attributed_to_the_file(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, variable: str, value: str, expected: str
+) -> None:
+    """The error names the setting, and says that its value comes from the environment."""
+    monkeypatch.setenv(variable, value)
+    with pytest.raises(SettingsError, match=expected):
+        settings.load(NodeSettings, _write_settings(tmp_path))
+
+
 def test_settings_can_come_only_from_the_environment(monkeypatch: pytest.MonkeyPatch) -> None:
     """All settings can come from the environment, so a container needs no file."""
     monkeypatch.setenv("MAILRAFT_LISTEN_ADDRESS", "127.0.0.1:9")
