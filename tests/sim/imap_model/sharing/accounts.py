@@ -15,7 +15,7 @@ from tests.sim.imap_model.sharing.world import (
 
 from imap_gateway import PASSWORD
 
-_CHEAP_HASH = bcrypt.hashpw(PASSWORD.encode(), bcrypt.gensalt(4)).decode()
+CHEAP_HASH = bcrypt.hashpw(PASSWORD.encode(), bcrypt.gensalt(4)).decode()
 _RENAMED_PREFIX = "new-"
 
 
@@ -40,7 +40,7 @@ async def _populate(world: World, account: Account) -> Account:
 async def create_user(world: World, name: str) -> Account:
     """Create an account with a password and some mail."""
     await world.site.mail.create_account(name)
-    await world.site.mail.set_password(name, _CHEAP_HASH)
+    await world.site.mail.set_password(name, CHEAP_HASH)
     return await _populate(world, Account(name))
 
 

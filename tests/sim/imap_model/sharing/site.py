@@ -109,8 +109,8 @@ def _configure_gateway(cluster: LocalCluster, port: int) -> ChildProcess:
 
 
 @asynccontextmanager
-async def run_processes(directory: Path) -> AsyncIterator[ProcessSite]:
-    """Run a cluster with two shards, and two gateways."""
+async def run_processes(directory: Path, *, jmap: bool = False) -> AsyncIterator[ProcessSite]:
+    """Run a cluster with two shards, and two gateways that serve IMAP and optionally JMAP."""
     async with (
         LocalCluster(directory, LocalOptions(shards=2, insecure=True)) as cluster,
         AsyncExitStack() as stack,
@@ -119,8 +119,11 @@ async def run_processes(directory: Path) -> AsyncIterator[ProcessSite]:
         server = cluster.router_address
         mail = await stack.enter_async_context(cluster.client(deadline_s=60))
         operator = await stack.enter_async_context(AdminClient(server, cluster.credentials()))
-        gateways = {port: _configure_gateway(cluster, port) for port in ports.choose(2)}
-        for gateway in gateways.values():
+        free_ports = ports.choose(4)
+        gateways = {port: _configure_gateway(cluster, port) for port in free_ports[:2]}
+        for gateway, jmap_port in zip(gateways.values(), free_ports[2:], strict=True):
+            if jmap:
+                gateway.settings["jmap_address"] = f"{ports.LOOPBACK}:{jmap_port}"
             stack.callback(gateway.kill)
         site = ProcessSite(server, mail, list(gateways), cluster, gateways, operator)
         await site.start_processes([], site.ports)

@@ -1,0 +1,249 @@
+"""Runs rounds in which writers, a following client and kills race, and checks after each one."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import random
+import time
+from collections import Counter, deque
+from dataclasses import dataclass, field
+
+from tests.sim.imap_model.model import ModelReport
+from tests.sim.imap_model.sharing.accounts import CHEAP_HASH
+from tests.sim.imap_model.sharing.site import DEADLINE_S
+from tests.sim.jmap_model import clients, queries
+from tests.sim.jmap_model.caches import FollowedObjects, FollowedQuery
+from tests.sim.jmap_model.model import ACCOUNT, PredictedAccount, check_objects, get_email_id
+from tests.sim.jmap_model.writes import MAILBOXES_MAX, WritePlanner
+from tests.sim.query_model.model import AccountModel
+
+from mailraft.client import Consistency
+from mailraft.v1 import job_pb2
+
+ROUNDS_MIN = 100
+SPLIT_ROUND = 35
+ROUNDS_PER_KILL = 40
+NODE_DOWN_ROUNDS = 10
+ROUND_PAUSE_S = 0.1
+RETRY_PAUSE_S = 0.5
+SETTLE_S = 3.0
+EMAIL_QUERIES = 5
+# One change in the store can concern two Emails, two Threads or every Mailbox.
+SMALL_PAGES = {"Email": 3, "Thread": 2, "Mailbox": MAILBOXES_MAX + 1}
+LARGE_PAGE = 1_000
+
+
+@dataclass
+class JmapModelReport(ModelReport):
+    """A ModelReport that also counts resynchronizations, and the events that a run has covered."""
+
+    resynchronizations: int = 0
+    events: Counter[str] = field(default_factory=Counter)
+
+
+class JmapScenario:
+    """Tests one new account of a ProcessSite."""
+
+    def __init__(self, site, http, seed, report, log):
+        self._site = site
+        self._rng = random.Random(seed)
+        self._report = report
+        self._log = log
+        addresses = [each.settings["jmap_address"] for each in site.gateways.values()]
+        self._jmap_clients = [clients.JmapModelClient(http, each) for each in addresses]
+        self._numbers = itertools.count(10)
+        self._text_matches = {}
+        self._expunged = deque(maxlen=10)
+        self._stale_ids = set()
+        self._killed_nodes = []
+        self._caches = []
+        self._email_queries = []
+        self._snapshot = None
+        self._predicted = None
+
+    async def run(self, duration_s):
+        """Run rounds until the time is up, and raise an exception at the first fault."""
+        site = self._site
+        report = self._report
+        await self._prepare()
+        end_s = time.monotonic() + duration_s
+        while report.steps < SPLIT_ROUND:
+            await self._run_round()
+        first_shard = (await site.mail.locate(ACCOUNT)).shard.id
+        self._log("a split begins")
+        split = await site.start_split([ACCOUNT])
+        while report.steps < ROUNDS_MIN or time.monotonic() < end_s:
+            await self._run_round()
+        await self._restart_nodes()
+        job = await site.operator.wait_for_job(split.id, deadline_s=DEADLINE_S)
+        report.check(job.state == job_pb2.JOB_STATE_SUCCEEDED, f"the split failed: {job}")
+        await self._check_store()
+        last_shard = (await site.mail.locate(ACCOUNT)).shard.id
+        report.check(last_shard != first_shard, "the split has not moved the account")
+        report.events["splits that moved the account"] += 1
+        for cache in self._caches + self._email_queries:
+            await self._retry(self._check_cache, cache, *self._jmap_clients)
+        for protocol in ("JMAP", "IMAP", "gRPC"):
+            report.check(report.events[f"writes by {protocol}"], f"no write by {protocol}")
+        report.check_equal(site.find_logged_exceptions(), [], "logged exceptions")
+
+    async def _prepare(self):
+        await self._site.mail.create_account(ACCOUNT)
+        await self._site.mail.set_password(ACCOUNT, CHEAP_HASH)
+        for client in self._jmap_clients:
+            await self._retry(client.connect)
+        self._snapshot = await self._retry(self._read_snapshot)
+        self._predicted = PredictedAccount(self._snapshot)
+        for kind, small_page in SMALL_PAGES.items():
+            for max_changes in (small_page, LARGE_PAGE):
+                self._caches.append(FollowedObjects(kind, max_changes, self._report, self._log))
+        # These caches are never replaced, so they follow the account from its creation to the end.
+        inbox_query = queries.make_email_query(self._rng, list(self._snapshot.mailboxes))
+        for query in (inbox_query, queries.make_mailbox_query()):
+            self._caches.append(FollowedQuery(query, self._report, self._log))
+        for cache in self._caches:
+            await self._retry(cache.load, self._jmap_clients[0])
+
+    async def _run_round(self):
+        rng = self._rng
+        self._report.steps += 1
+        self._log(f"round {self._report.steps}")
+        await self._open_queries()
+        mailboxes = self._snapshot.mailboxes
+        imap_clients = [clients.ImapModelClient(each, mailboxes) for each in self._site.ports]
+        writers = [*self._jmap_clients, *imap_clients, clients.GrpcModelClient(self._site.mail)]
+        values = self._predicted.values
+        planner = WritePlanner(rng, self._numbers, self._snapshot, values, self._expunged)
+        caches = self._caches + self._email_queries
+        actions = [self._write(each) for each in planner.plan(writers)]
+        for cache in rng.sample(caches, 3):
+            client = rng.choice(self._jmap_clients)
+            actions.append(self._follow(cache, client, rng.random() / 20))
+        kills, phase = divmod(self._report.steps, ROUNDS_PER_KILL)
+        if phase == 0:
+            kill = self._kill_leader if kills % 2 else self._kill_gateway
+            actions.append(kill(rng.random() / 20))
+        elif phase == NODE_DOWN_ROUNDS:
+            actions.append(self._restart_nodes())
+        await asyncio.gather(*actions)
+        await self._check_store()
+        await self._check_clients(rng.choice(caches))
+        await asyncio.sleep(ROUND_PAUSE_S)
+
+    async def _open_queries(self):
+        while len(self._email_queries) < EMAIL_QUERIES:
+            query = queries.make_email_query(self._rng, list(self._snapshot.mailboxes))
+            cache = FollowedQuery(query, self._report, self._log)
+            await self._retry(cache.load, self._rng.choice(self._jmap_clients))
+            self._email_queries.append(cache)
+
+    async def _write(self, write):
+        try:
+            await write.send()
+        except clients.StaleEmailIdError as error:
+            self._stale_ids.update(error.args)
+            outcome = "writes refused because a merge had changed the ID"
+        except clients.NothingChangedError:
+            outcome = "writes refused during an outage"
+        except clients.OUTAGES:
+            self._predicted.uncertain_effects.append(write.effect)
+            outcome = "writes with an unknown outcome"
+        else:
+            self._predicted.apply(write.effect)
+            outcome = f"writes by {write.protocol}"
+        self._report.events[outcome] += 1
+        self._log(f"{outcome}: {write.send.func.__qualname__} {write.effect}")
+
+    async def _follow(self, cache, client, delay_s):
+        await asyncio.sleep(delay_s)
+        try:
+            await cache.advance(client)
+        except clients.OUTAGES as error:
+            self._record_failed_read(error)
+
+    async def _kill_leader(self, delay_s):
+        node = await self._site.find_leader(ACCOUNT)
+        await asyncio.sleep(delay_s)
+        self._site.cluster.kill(node)
+        self._killed_nodes.append(node)
+        self._log(f"node {node} is killed")
+        self._report.events["kills of the leader"] += 1
+
+    async def _kill_gateway(self, delay_s):
+        port = self._rng.choice(self._site.ports)
+        await asyncio.sleep(delay_s)
+        self._site.gateways[port].kill()
+        self._log(f"gateway {port} is killed")
+        self._report.events["kills of a gateway"] += 1
+        await self._site.start_processes([], [port])
+
+    async def _restart_nodes(self):
+        await self._site.start_processes(self._killed_nodes, [])
+        self._killed_nodes.clear()
+
+    async def _read_snapshot(self):
+        mail = self._site.mail
+        # The later reads of this session then include the writes of the gateways.
+        await mail.get_account(ACCOUNT, consistency=Consistency.LINEARIZABLE)
+        # A read that fails would leave incomplete entries in the original.
+        snapshot = await AccountModel.read(mail, ACCOUNT, dict(self._text_matches))
+        self._text_matches = snapshot.text_matches
+        snapshot.link_threads(self._snapshot)
+        return snapshot
+
+    async def _check_store(self):
+        if self._predicted.uncertain_effects:
+            await asyncio.sleep(SETTLE_S)  # A write can be committed after its caller has gone.
+        before = self._snapshot
+        after = await self._retry(self._read_snapshot)
+        self._snapshot = after
+        self._predicted.check(after, self._report)
+        if self._stale_ids:
+            existing = self._stale_ids.intersection(map(get_email_id, after.messages))
+            self._report.check(not existing, f"Email/set has not found {existing}")
+            self._stale_ids.clear()
+        remaining = {each.id for each in after.messages}
+        self._expunged.extend(each for each in before.messages if each.id not in remaining)
+        merged = [each for each in before.threads if after.resolve_thread(each) != each]
+        self._report.events["merged threads"] += len(merged)
+
+    async def _check_clients(self, cache):
+        rng = self._rng
+        await self._retry(self._check_cache, cache, *rng.sample(self._jmap_clients, 2))
+        if cache in self._email_queries:
+            has_lost_mailbox = cache.query.evaluate(self._snapshot) is None
+            if has_lost_mailbox or rng.random() < 0.2:
+                self._email_queries.remove(cache)
+        if rng.random() < 0.3:
+            mailbox_id = rng.choice(list(self._snapshot.mailboxes))
+            await self._retry(self._check_imap, rng.choice(self._site.ports), mailbox_id)
+
+    async def _check_cache(self, cache, follower, reader):
+        while await cache.advance(follower):
+            pass
+        await cache.check(reader, self._snapshot)
+
+    async def _check_imap(self, port, mailbox_id):
+        client = clients.ImapModelClient(port, self._snapshot.mailboxes)
+        expected = {
+            each.uid: clients.format_flags(message.keywords)
+            for message in self._snapshot.messages
+            for each in message.memberships
+            if each.mailbox_id == mailbox_id
+        }
+        fetched = await client.fetch_flags(mailbox_id)
+        check_objects(self._report, fetched, expected, "IMAP and the model")
+
+    async def _retry(self, read, *arguments):
+        async with asyncio.timeout(DEADLINE_S):
+            while True:
+                try:
+                    return await read(*arguments)
+                except clients.OUTAGES as error:
+                    self._record_failed_read(error)
+                    await asyncio.sleep(RETRY_PAUSE_S)
+
+    def _record_failed_read(self, error):
+        self._log(f"a read has failed: {error!r}")
+        self._report.events["reads that failed during an outage"] += 1
