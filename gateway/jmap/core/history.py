@@ -98,7 +98,10 @@ class TypeHistory:
 
     async def _request_page(self, token: str, page_size: int) -> change_pb2.ListChangesResponse:
         request = change_pb2.ListChangesRequest(
-            since_state=token, types=[self.object_type], page_size=page_size
+            since_state=token,
+            types=[self.object_type],
+            page_size=page_size,
+            include_threads=self.object_type == common_pb2.OBJECT_TYPE_THREAD,
         )
         # Only an owner may follow documents. The prefix limits what the user learns of them.
         response: change_pb2.ListChangesResponse

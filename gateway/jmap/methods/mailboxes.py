@@ -11,7 +11,8 @@ from typing import Final
 
 from mailraft.accounts.shares.received import SharedAccount
 from mailraft.client.paths import SEPARATOR
-from mailraft.gateway.jmap.core.history import ChangedIds, TypeHistory
+from mailraft.gateway.jmap.core.errors import MethodError
+from mailraft.gateway.jmap.core.history import PAGES_MAX, ChangedIds, TypeHistory
 from mailraft.gateway.jmap.core.queries import ListedType, ObjectTest, unsupported_condition
 from mailraft.gateway.jmap.core.reading import LoggedType
 from mailraft.gateway.jmap.core.values import JsonMembers, JsonObject, hash_json
@@ -104,7 +105,8 @@ class MailboxType(LoggedType, ListedType):
             related = await self._list_nonempty()
         else:
             related = await self._find_mailboxes_of(threads)
-        page.updated += sorted(related.difference(page.ids))
+        if unlisted := related.difference(page.ids):
+            page.updated += await self._omit_later_changes(unlisted, page.new_state)
         return page
 
     async def list_query_changes(self, state: str) -> ChangedIds:
@@ -155,16 +157,33 @@ class MailboxType(LoggedType, ListedType):
             include_threads=include_threads,
         )
         if include_threads:
-            request.types.append(common_pb2.OBJECT_TYPE_MESSAGE)
+            request.types.extend((common_pb2.OBJECT_TYPE_MESSAGE, common_pb2.OBJECT_TYPE_THREAD))
         response = await self.account.read(request)
         page = history.convert_page(response)
         # The store does not tell a change of rights from a change of counts.
         has_only_counts = not self.account.delegate and any(e.only_counts for e in response.changes)
         page.extras["updatedProperties"] = list(_COUNTS) if has_only_counts else None
-        return page, {each.new_thread_id or each.old_thread_id for each in response.message_threads}
+        threads = {each.new_thread_id or each.old_thread_id for each in response.message_threads}
+        # A message that has come and gone is not listed, but it can have merged threads, and the
+        # client can have read counts that include it.
+        for changes in response.changes:
+            if changes.type == common_pb2.OBJECT_TYPE_THREAD:
+                threads.update(changes.updated)
+        return page, threads
+
+    async def _omit_later_changes(self, ids: set[str], state: str) -> list[str]:
+        """Return the IDs that no page after a state lists, so that none precedes its creation."""
+        for _ in range(PAGES_MAX):
+            later, _threads = await self._read_changes(state, PAGE_SIZE_MAX, include_threads=False)
+            ids = ids.difference(later.ids)
+            if not ids or not later.has_more:
+                return sorted(ids)
+            state = later.new_state
+        raise MethodError("cannotCalculateChanges", "the account has changed too much")
 
     async def _may_have_moved_trash(self, page: ChangedIds) -> bool:
-        if not page.created and (not page.updated or page.extras["updatedProperties"]):
+        has_new_properties = page.updated and not page.extras["updatedProperties"]
+        if not (page.created or page.destroyed or has_new_properties):
             return False
         _, mailboxes = await self.read(None, ())
         changed = page.ids

@@ -152,18 +152,21 @@ class _ChangePage:
         return by_kind
 
     def list_changed_threads(
-        self, view: View, prefix: bytes, *, is_last_page: bool
+        self, view: View, prefix: bytes, *, is_last_page: bool, lists_transient: bool
     ) -> ChangedObjects:
         """Return the threads that this page's message changes created, updated or destroyed.
 
         A thread exists while it has a message. If the page is not the last one, the current state
-        can be newer than the page, so the next page may report the same thread again.
+        can be newer than the page, so the next page may report the same thread again. The
+        caller may thus know a thread that a later page creates and destroys, which
+        `lists_transient` reports as destroyed (RFC 8620 section 5.2).
         """
         changed = ChangedObjects()
         for thread, net_changes in self.threads.items():
             net_change = _NetChange(record_pb2.CHANGE_KIND_UPDATED)
             net_change.exists = _has_member(view, prefix, thread, ())
-            if not any(each.existed for each in net_changes.values()):
+            is_destroyed = lists_transient and not net_change.exists
+            if not is_destroyed and not any(each.existed for each in net_changes.values()):
                 # The thread existed before if it has a message that was not added within this page.
                 first = net_changes.get(thread)  # A thread has the number of its first message.
                 started_in_page = first is not None and not first.existed
@@ -220,6 +223,8 @@ def list_changes(
     kinds: Collection[ObjectKind] | None,
     count: int,
     translate: ChangeTranslator | None = None,
+    *,
+    lists_transient_threads: bool = False,
 ) -> AccountChanges:
     """Return a page of up to `count` ids of objects that changed after the position `since`.
 
@@ -247,7 +252,9 @@ def list_changes(
     if mailboxes is not None and mailboxes.updated:
         mailboxes.only_counts = _have_only_counts_changed(view, prefix, mailboxes.updated, since)
     if page.threads:
-        by_kind[THREAD] = page.list_changed_threads(view, prefix, is_last_page=not full)
+        by_kind[THREAD] = page.list_changed_threads(
+            view, prefix, is_last_page=not full, lists_transient=lists_transient_threads
+        )
     listed = {kind: each for kind, each in by_kind.items() if each.has_changes}
     return AccountChanges(listed, position, full, page.logged_threads)
 
@@ -271,8 +278,36 @@ def list_message_threads(
         else:
             unlogged.append(number)
     records, _ = queries.get_messages(view, account_id, unlogged)
+    # Only a merge or an undelete can have changed the thread of a message since the page.
+    movable = {
+        each.message
+        for each in records
+        if each.original_thread or each.created_modseq > page.position.modseq
+    }
+    former: dict[int, int] = {}
+    if page.more and movable:
+        former = _find_former_threads(view, account_id, page.position, movable)
     for record in records:
-        yield record.message, record.thread, record.thread
+        thread = former.get(record.message, record.thread)
+        yield record.message, thread, thread
+
+
+def _find_former_threads(
+    view: View, account_id: str, since: ChangePosition, numbers: Collection[int]
+) -> dict[int, int]:
+    """Return the thread at a position for those of some messages that have left it since."""
+    last = queries.get_account(view, account_id).modseq
+    former: dict[int, int] = {}
+    scanned = 0
+    for modseq, row in scan_records(view, account_key_prefix(account_id), since, last):
+        if scanned >= SCANNED_CHANGES_MAX:
+            raise state_too_old_error("too many changes follow this page; resynchronize in full")
+        scanned += len(row.changes)
+        begin = since.position if modseq == since.modseq + 1 else 0
+        for change in row.changes[begin:]:
+            if change.thread and change.number in numbers:
+                former.setdefault(change.number, change.previous_thread or change.thread)
+    return former
 
 
 def summarize_changes(view: View, account_id: str, since: ChangePosition) -> ChangeSummary:

@@ -52,6 +52,7 @@ async def ListChanges(request: pb.ListChangesRequest, call: HandlerCall) -> pb.L
         kinds,
         validate.resolve_page_size(request.page_size),
         None if visible is None else visible.translate_for_paging,
+        lists_transient_threads=request.include_threads,
     )
     formatters = _make_id_formatters(request.account_id)
     response = pb.ListChangesResponse(

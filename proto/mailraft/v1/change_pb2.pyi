@@ -147,8 +147,8 @@ class ListChangesRequest(_message.Message):
     page_size: _builtins.int
     """The maximum number of IDs to return."""
     include_threads: _builtins.bool
-    """Also returns message_threads. A principal needs the right r in the whole account. Nodes before
-    0.7.0 ignore it.
+    """Also returns message_threads, and lists a thread that was created and then destroyed as
+    destroyed. A principal needs the right r in the whole account. Nodes before 0.7.0 ignore it.
     """
     @_builtins.property
     def read_options(self) -> _common_pb2.ReadOptions: ...
@@ -225,7 +225,8 @@ Global___ListChangesResponse: _TypeAlias = ListChangesResponse  # noqa: Y015
 @_typing.final
 class MessageThreads(_message.Message):
     """The thread of a message before and after a page of changes, which differ after a merge. If the
-    page has only changed the keywords or mailboxes of the message, both are its current thread.
+    page updates a message that a merge has ever moved, and more than 8,000 changes follow the page,
+    the call can fail with STATE_TOO_OLD.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
