@@ -8,7 +8,7 @@ COMMIT_SUITES := lint test slow-units smoke interop logins examples
 NIGHTLY_SUITES := slow-models slow-cluster cluster faults witness-faults quorum backup cold-storage \
 	runbooks alerts doctor setup upgrade mail-clients migration rspamd roundtrip domain-rename lowest-versions site-search \
 	sim split-sim disasters account-model admin-races readers sieve-faults send-faults imap-model imap-dovecot sieve-dovecot go-example \
-	read-your-writes query-model search-index hostile fuzz fuzz-native mutants cold-mutants contract-mutants \
+	read-your-writes query-model jmap-model search-index hostile fuzz fuzz-native mutants cold-mutants contract-mutants \
 	fetch-responses thread-orders hosted-domains sharing-model acl-dovecot web-pages schemathesis grpc-soak memory-budget long-links newest-python
 
 # These need containers, a large server, or the source code of another project.

@@ -275,7 +275,7 @@ long-links: $(VENV) ## check terms, LEASE reads and mail across three regions wi
 	@$(BIN)/python -m tests.system.long_links.run --minutes $(MINUTES)
 
 .PHONY: memory-budget
-memory-budget: $(VENV) ## check the peak memory of each process under 32 concurrent deliveries of 25 MB
+memory-budget: $(VENV) ## check the peak memory of each process under large deliveries and hostile JMAP requests
 	@$(PYTEST) tests/system/memory -s
 
 .PHONY: grpc-soak
@@ -323,6 +323,10 @@ imap-dovecot: $(VENV) ## compare the responses to random IMAP commands with Dove
 .PHONY: sharing-model
 sharing-model: $(VENV) ## check users who share mailboxes against a model, with kills and splits (MINUTES, SEED)
 	@$(BIN)/python -m tests.sim.imap_model.sharing.run --minutes $(MINUTES) $(if $(SEED),--seed $(SEED))
+
+.PHONY: jmap-model
+jmap-model: $(VENV) ## check JMAP, IMAP and gRPC clients against a model, with kills and a split (MINUTES, SEED)
+	@PYTHONPATH=tests/support $(BIN)/python -m tests.sim.jmap_model.run --minutes $(MINUTES) $(if $(SEED),--seed $(SEED))
 
 .PHONY: acl-dovecot
 acl-dovecot: $(VENV) ## compare random commands on shared mailboxes with Dovecot's ACL plugin (root; MINUTES, SEED)
