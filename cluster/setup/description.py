@@ -26,6 +26,7 @@ from mailraft.objects.s3 import SCHEME, parse_url
 # A node and a gateway each use about one core, and the third is left for compaction and Postfix.
 CORES_PER_NODE = 3
 PROCESSES_MAX = 10
+JMAP_PORT = 8443
 # The name is part of node names and certificate names, which have at most 63 characters.
 _HOST_NAME = re.compile(r"[a-z0-9]([a-z0-9-]{0,46}[a-z0-9])?")
 _DNS_NAME = re.compile(r"([a-z0-9]([a-z0-9-]*[a-z0-9])?\.)*[a-z]([a-z0-9-]*[a-z0-9])?")
@@ -247,7 +248,7 @@ class Description(SettingsTable):
             "imaps_address": "[::]:993",
             "managesieve_address": "[::]:4190",
             **({"pop3_address": "[::]:110", "pop3s_address": "[::]:995"} if self.pop3 else {}),
-            **({"jmaps_address": "[::]:8443"} if self.jmap else {}),
+            **({"jmaps_address": f"[::]:{JMAP_PORT}"} if self.jmap else {}),
         }
 
     def has_web(self, host: HostDescription) -> bool:

@@ -14,7 +14,7 @@ from mailraft.cluster.control.topology import mapfile
 from mailraft.cluster.errors import SettingsError
 from mailraft.cluster.process import settings
 from mailraft.cluster.setup import host_files, identities
-from mailraft.cluster.setup.description import Description
+from mailraft.cluster.setup.description import JMAP_PORT, Description
 from mailraft.cluster.setup.directory import SetupDirectory
 from mailraft.cluster.setup.host_plan import HostPlan
 from mailraft.cluster.setup.installer import paths, submissions
@@ -76,7 +76,9 @@ def assemble(
     processes = render_processes(plan, directory.description)
     services = [_add_process(files, each, directory) for each in processes]
     backup_store = plan.backup.store if plan.backup is not None else ""
-    for path, content in host_files.system_files(backup_store=backup_store).items():
+    jmap_port = JMAP_PORT if description.jmap else 0
+    system_files = host_files.system_files(backup_store=backup_store, jmap_port=jmap_port)
+    for path, content in system_files.items():
         if serves_mail or not path.startswith("/etc/fail2ban/"):
             files.add(path, content, _FOR_ALL)
     manifest = Manifest(

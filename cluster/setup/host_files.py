@@ -74,7 +74,7 @@ def postfix_settings(
     return main, master, {f"submission/inet/{name}": value for name, value in submission.items()}
 
 
-def system_files(*, backup_store: str) -> dict[str, bytes]:
+def system_files(*, backup_store: str, jmap_port: int = 0) -> dict[str, bytes]:
     """Return the systemd units and the files for fail2ban and logrotate, by their absolute path.
 
     The unit of `backup stream` is included only if `backup_store` is not empty.
@@ -99,7 +99,9 @@ def system_files(*, backup_store: str) -> dict[str, bytes]:
         units["mailraft-backup.service"] = template.replace("@STORE@", backup_store)
     files = {f"{UNIT_DIRECTORY}/{name}": text for name, text in units.items()}
     files["/etc/logrotate.d/mailraft"] = _read_template("logrotate.conf")
-    files["/etc/fail2ban/jail.d/mailraft.conf"] = _read_template("jail.conf")
+    # Without JMAP, its port may belong to another service of the host.
+    jail = _read_template("jail.conf").replace("@JMAP_PORT@", f",{jmap_port}" if jmap_port else "")
+    files["/etc/fail2ban/jail.d/mailraft.conf"] = jail
     files["/etc/fail2ban/filter.d/mailraft.conf"] = (
         resources.files("mailraft.gateway").joinpath("maillog/fail2ban.conf").read_text("utf-8")
     )

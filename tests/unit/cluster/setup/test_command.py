@@ -118,6 +118,16 @@ def test_many_cores_get_several_processes(admin: Administrator) -> None:
     assert gateways[0].server.startswith(get_address(2))
 
 
+@pytest.mark.parametrize(("jmap", "ports"), [("true", b",8443"), ("false", b"")])
+def test_the_jail_covers_jmap_if_it_is_served(
+    admin: Administrator, jmap: str, ports: bytes
+) -> None:
+    """Without JMAP, fail2ban leaves its port to other services."""
+    admin.create(*name_hosts(1), f"--set=jmap={jmap}")
+    jail = admin.read_bundle("mail1")["/etc/fail2ban/jail.d/mailraft.conf"]
+    assert b",submissions" + ports + b"\n" in jail
+
+
 def test_the_grpc_listener_has_its_own_process(admin: Administrator) -> None:
     """It has the rules of the gateways, but no port for mail clients and no key of a router."""
     custom = ("--set=gateway.spam_to_junk=true", "--set=gateway.imap_address=[::]:1143")
