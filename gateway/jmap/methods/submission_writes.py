@@ -24,11 +24,13 @@ from mailraft.gateway.jmap.methods.email_ids import read_messages
 from mailraft.gateway.jmap.methods.emails import EmailType
 from mailraft.gateway.jmap.methods.identities import IdentityType
 from mailraft.gateway.jmap.methods.submissions import SubmissionType, describe_submission
+from mailraft.mime.compose.header import ComposeError
+from mailraft.mime.compose.submitted import parse_address_list
 from mailraft.v1 import submission_pb2 as pb
 
 DELAY_MAX_S: Final = SCHEDULE_MAX_DAYS * 86_400
 _SENDER_ERRORS: Final = {"header": "forbiddenFrom", "envelope": "forbiddenMailFrom"}
-_RECIPIENT_FIELDS: Final = [f"header:{each}:asAddresses:all" for each in ("To", "Cc", "Bcc")]
+_RECIPIENT_FIELDS: Final = [f"header:{each}:all" for each in ("To", "Cc", "Bcc")]
 
 
 class WritableSubmissionType(SubmissionType, SinglyWrittenType):
@@ -121,7 +123,7 @@ class WritableSubmissionType(SubmissionType, SinglyWrittenType):
     async def _list_recipients(self, email_id: str) -> list[str]:
         _, emails = await EmailType(self.call).read([email_id], _RECIPIENT_FIELDS)
         fields = [field for email in emails for name in _RECIPIENT_FIELDS for field in email[name]]
-        return list(dict.fromkeys(each["email"] for field in fields for each in field))
+        return await asyncio.to_thread(_parse_recipients, fields)
 
     async def _send(
         self, request: pb.SendMessageRequest, email: SubmittedEmail
@@ -161,6 +163,19 @@ def _parse_envelope(envelope: JsonMembers, request: pb.SendMessageRequest) -> No
         if recipient.get("parameters", dict):
             raise recipient.create_error("parameters", "are not supported")
         request.rcpt_to.append(recipient.require("email", str))
+
+
+def _parse_recipients(fields: Sequence[str]) -> list[str]:
+    """Parse address fields strictly, because a repaired address may belong to someone else."""
+    addresses: list[str] = []
+    for field in fields:
+        unfolded = field.replace("\r", "").replace("\n", "").strip()
+        try:
+            parsed = parse_address_list("a field with recipients", unfolded)
+        except ComposeError as error:
+            raise SetError("invalidRecipients", str(error), invalidRecipients=[unfolded]) from None
+        addresses.extend(each.address for each in parsed)
+    return list(dict.fromkeys(addresses))
 
 
 def _check_recipients(addresses: Sequence[str]) -> None:

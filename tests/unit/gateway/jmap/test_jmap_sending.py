@@ -72,6 +72,8 @@ async def test_refused_submissions_have_the_errors_of_the_rfc(user):
     many = [f"zoe{each}@remote.test" for each in range(1_001)]
     assert (await _submit(user, **{"from": [{"email": foreign}]}))["type"] == "forbiddenFrom"
     assert (await _submit(user, to=None))["type"] == "noRecipients"
+    mistyped = [{"email": "zo e@remote.test"}]
+    assert (await _submit(user, to=mistyped))["type"] == "invalidRecipients"
     for expected, envelope in {
         "forbiddenMailFrom": _make_envelope(foreign, many[0]),
         "invalidRecipients": _make_envelope(user.name, "a@b\r\nDATA"),
