@@ -23,12 +23,14 @@ READ_MAX = 10_000
 _CHUNK_ROWS = 64
 
 
-def list_members(view: View, account_id: str, thread: int) -> list[record_pb2.MessageRecord]:
+def list_members(
+    view: View, account_id: str, thread: int, account_record: queries.KnownAccount = None
+) -> list[record_pb2.MessageRecord]:
     """Return up to 1,000 of the newest messages of a thread, in order of received time.
 
     The list is empty if the thread does not exist.
     """
-    prefix, cleared = queries.get_read_scope(view, account_id)
+    prefix, cleared = queries.get_read_scope(view, account_id, account_record)
     messages = list(islice(_scan_newest_first(view, prefix, thread, cleared), MESSAGES_MAX))
     messages.sort(key=lambda each: (each.internal_time_ms, each.message))
     return messages
@@ -48,6 +50,8 @@ def _scan_newest_first(
             record = deleted_mailboxes.decode_visible_message(stored, cleared)
             if record is not None:
                 yield record
+        if len(chunk) < _CHUNK_ROWS:
+            return
         end = chunk[-1]
 
 

@@ -8,8 +8,8 @@ removed.
 from __future__ import annotations
 
 import struct
-from collections.abc import Callable, Generator, Iterable
-from contextlib import closing
+from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
+from contextlib import closing, suppress
 from itertools import chain
 
 from mailraft.internal.v1 import record_pb2
@@ -42,6 +42,7 @@ from mailraft.wire.server.serialized import SerializedResponse
 UID_PAIRS_MAX = 100_000
 # The records of a larger page, such as that of an export, are first loaded on a reader thread.
 INLINE_MESSAGES_MAX = 250
+_CHUNK_IDS = 32  # A page can end early, so its records are not all read at once.
 _UID = struct.Struct(">I")
 _CURSOR = struct.Struct(">IIq")  # The UIDVALIDITY, the last UID and the last received time.
 
@@ -95,10 +96,7 @@ async def _get_messages(
     first, next_position = start[0] if start else 0, 0
     matches: Iterable[IndexedRecord]
     if ids:
-        indexes = range(first, len(ids))
-        matches = (
-            (index, _find_by_id(snapshot, request.account_id, ids[index])) for index in indexes
-        )
+        matches = enumerate(_find_by_ids(snapshot, request.account_id, ids[first:]), first)
     else:
         number = validate.parse_mailbox_id(request.messages.uid_set.mailbox_id)
         mailbox = queries.get_mailbox(snapshot.view, request.account_id, number)
@@ -396,15 +394,21 @@ async def _prefetch_rows(replica: Replica, view: PinnableView, row_keys: list[by
         view.close()  # The live view is cheaper to read.
 
 
-def _find_by_id(
-    snapshot: read_levels.AccountReadView, account_id: str, message_id: str
-) -> record_pb2.MessageRecord | None:
-    view, delegate = snapshot.view, snapshot.delegate
-    try:
-        matches, _ = queries.get_messages(view, account_id, [tokens.parse_message_id(message_id)])
-    except ValueError:
-        return None
-    return matches[0] if matches and (delegate is None or delegate.can_read(matches[0])) else None
+def _find_by_ids(
+    snapshot: read_levels.AccountReadView, account_id: str, ids: Sequence[str]
+) -> Iterator[record_pb2.MessageRecord | None]:
+    """Yield the record of each ID, or None if the caller can read no such message."""
+    delegate = snapshot.delegate
+    for start in range(0, len(ids), _CHUNK_IDS):
+        chunk = ids[start : start + _CHUNK_IDS]
+        numbers = {}
+        for message_id in chunk:
+            with suppress(ValueError):
+                numbers[message_id] = tokens.parse_message_id(message_id)
+        records, _ = queries.get_messages(snapshot.view, account_id, list(numbers.values()))
+        readable = {e.message: e for e in records if delegate is None or delegate.can_read(e)}
+        for message_id in chunk:
+            yield readable.get(numbers[message_id]) if message_id in numbers else None
 
 
 def _list_filtered(

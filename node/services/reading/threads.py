@@ -8,7 +8,7 @@ from functools import partial
 
 from mailraft.node.common.interfaces import View
 from mailraft.node.mailstore.accounts.account_change import account_key_prefix
-from mailraft.node.mailstore.queries import thread_ids, threads
+from mailraft.node.mailstore.queries import queries, thread_ids, threads
 from mailraft.node.query_index.steps import Steps
 from mailraft.node.services import read_levels, validate
 from mailraft.node.services.base import HandlerCall
@@ -51,6 +51,7 @@ class ThreadHandler:
         self, request: pb.BatchGetThreadsRequest, view: View, response: pb.BatchGetThreadsResponse
     ) -> Generator[None, None, None]:
         prefix = account_key_prefix(request.account_id)
+        account = queries.get_account(view, request.account_id)
         for thread_id in request.thread_ids:
             if self._scheduler.is_slice_expired():
                 yield
@@ -58,7 +59,9 @@ class ThreadHandler:
                 number = thread_ids.resolve(view, prefix, tokens.parse_thread_id(thread_id))
             except ValueError:
                 number = 0
-            members = threads.list_members(view, request.account_id, number) if number else []
+            members = (
+                threads.list_members(view, request.account_id, number, account) if number else []
+            )
             _add_thread(response, thread_id, number, [each.message for each in members])
 
 
