@@ -63,6 +63,7 @@ TUNNEL_CALLS_MAX = 64
 PAGE_SIZE_DEFAULT = 100
 PAGE_SIZE_MAX = 1_000
 FLAGS_PAGE_SIZE_MAX = 16_384  # This limits the messages in one response of ListFlags.
+IDS_PAGE_SIZE_MAX = 100_000  # This many pairs of the longest IDs fit in a response of 4 MiB.
 
 CHUNK_BYTES = 256 * 1024
 # These limit one body within a page of BatchGetMessages, and such a page.

@@ -17,7 +17,7 @@ from mailraft.gateway.jmap.methods import email_ids
 from mailraft.v1 import common_pb2, message_pb2, query_pb2, search_pb2
 from mailraft.v1.search_pb2 import MessageFilter
 from mailraft.wire import errors, tokens
-from mailraft.wire.limits import PAGE_SIZE_MAX
+from mailraft.wire.limits import IDS_PAGE_SIZE_MAX
 
 SORT_PROPERTIES: Final = {
     "receivedAt": search_pb2.SORT_PROPERTY_RECEIVED_TIME,
@@ -66,8 +66,9 @@ async def query_emails(call: MethodCall) -> JsonObject:
         query=_build_query(call),
         position=_clamp(window.position),
         anchor_offset=_clamp(window.anchor_offset),
-        limit=PAGE_SIZE_MAX if window.limit is None else min(window.limit, PAGE_SIZE_MAX),
-        view=message_pb2.MESSAGE_VIEW_BASIC,
+        # Some clients, such as aerc, never request a second page.
+        limit=IDS_PAGE_SIZE_MAX if window.limit is None else min(window.limit, IDS_PAGE_SIZE_MAX),
+        ids_only=True,
     )
     if window.anchor is not None:
         _, found = await email_ids.read_messages(call.account, [window.anchor])
@@ -79,7 +80,8 @@ async def query_emails(call: MethodCall) -> JsonObject:
     except errors.MailboxNotFoundError:
         request.query.filter.CopyFrom(_NOTHING)
         page = await _read_list(call.account, request)
-    ids = [email_ids.get_email_id(row.message) for row in page.rows]
+    ids = list(map(email_ids.format_email_id, page.message_ids, page.thread_ids))
+    call.count_output(sum(map(len, ids)))
     response = queries.format_query(call, page.state, page.position, ids, page.total)
     if page.limit != window.limit:
         response["limit"] = page.limit
@@ -115,7 +117,7 @@ async def list_all(
 ) -> tuple[str, list[str]]:
     """Return the first state and all Email IDs of a list, or raise requestTooLarge."""
     request = query_pb2.QueryMessagesRequest(
-        query=query, limit=PAGE_SIZE_MAX, anchor_offset=1, view=message_pb2.MESSAGE_VIEW_BASIC
+        query=query, limit=maximum, anchor_offset=1, ids_only=True
     )
     state = ""
     ids: list[str] = []
@@ -126,10 +128,10 @@ async def list_all(
             raise MethodError("serverUnavailable", "the list changed during the call") from None
         state = state or page.state
         check_count(range(page.total), maximum)
-        ids += [email_ids.get_email_id(row.message) for row in page.rows]
-        if page.position + len(page.rows) >= page.total:
+        ids += map(email_ids.format_email_id, page.message_ids, page.thread_ids)
+        if page.position + len(page.message_ids) >= page.total:
             return state, ids
-        request.anchor = page.rows[-1].message.id
+        request.anchor = page.message_ids[-1]
 
 
 async def get_snippets(call: MethodCall) -> JsonObject:

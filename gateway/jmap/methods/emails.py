@@ -35,6 +35,8 @@ from mailraft.gateway.jmap.methods.email_queries import list_all
 from mailraft.v1 import change_pb2, common_pb2, message_pb2, query_pb2
 from mailraft.v1.message_pb2 import Message
 
+# aerc omits an empty array of IDs, and thereby requests every Email after each push.
+BODIES_WITHOUT_IDS_MAX = 100
 _BATCH_MESSAGES: Final = 100
 _CONCURRENT_READS_MAX: Final = 8
 
@@ -104,9 +106,9 @@ class EmailType(LoggedType):
         body_request = BodyRequest.parse(self.call)
         state = ""
         if ids is None:
-            state, ids = await list_all(
-                self.account, query_pb2.MessageQuery(), limits.GET_OBJECTS_MAX
-            )
+            needs_bodies = not set(properties).isdisjoint(BODY_PROPERTIES)
+            maximum = BODIES_WITHOUT_IDS_MAX if needs_bodies else limits.GET_OBJECTS_MAX
+            state, ids = await list_all(self.account, query_pb2.MessageQuery(), maximum)
         is_basic = _DERIVED.keys().isdisjoint(properties)
         view = message_pb2.MESSAGE_VIEW_BASIC if is_basic else message_pb2.MESSAGE_VIEW_FULL
         emails: list[JsonObject] = []

@@ -35,6 +35,7 @@ from mailraft.wire import errors, feature_levels, limits, tokens
 LIMIT_DEFAULT = 50
 CHANGES_MAX = 2_000
 _CHUNK_ROWS = 25
+_CHUNK_IDS = 500
 
 _Request = pb.QueryMessagesRequest | pb.ListQueryChangesRequest
 
@@ -46,6 +47,10 @@ class QueryHandler:
     async def QueryMessages(
         self, request: pb.QueryMessagesRequest, call: HandlerCall
     ) -> pb.QueryMessagesResponse:
+        if request.ids_only:
+            feature_levels.require(feature_levels.JMAP, call.node.cluster.feature_level)
+            if request.include_snippets:
+                raise validate.bad_field_error("include_snippets", "cannot be used with ids_only")
         snapshot = await self._read_account(request, call)
         expander = SearchExpander(request.account_id, snapshot, call)
         request = expander.expand(request)
@@ -155,11 +160,15 @@ def _read_page(
             )
         start = int(found[0]) + request.anchor_offset
     start = max(0, start)
-    limit = min(request.limit, limits.PAGE_SIZE_MAX) if request.HasField("limit") else LIMIT_DEFAULT
+    limit_max = limits.IDS_PAGE_SIZE_MAX if request.ids_only else limits.PAGE_SIZE_MAX
+    limit = min(request.limit, limit_max) if request.HasField("limit") else LIMIT_DEFAULT
     snapshot, positions = turn.snapshot, np.arange(start, min(start + limit, total))
     response = pb.QueryMessagesResponse(
         state=snapshot.state, served=snapshot.served, position=start, total=total, limit=limit
     )
+    if request.ids_only:
+        yield from _add_ids(turn, results, positions, response)
+        return response
     yield from _add_rows(request, turn, results, positions, response.rows)
     if len(response.rows) < len(positions):
         response.limit = len(response.rows)
@@ -219,6 +228,19 @@ def _read_changes(
         "of a response; call QueryMessages instead",
         metadata={"limit": "max_changes", "max": str(changes_max)},
     )
+
+
+def _add_ids(
+    turn: QueryTurn, results: ResultList, positions: Rows, response: pb.QueryMessagesResponse
+) -> Steps[None]:
+    """Add the IDs at some positions of a list to a response, without reading any record."""
+    table = results.table
+    for start in range(0, len(positions), _CHUNK_IDS):
+        if turn.should_pause():
+            yield None
+        rows = results.order[positions[start : start + _CHUNK_IDS]]
+        response.message_ids.extend(map(tokens.format_message_id, table["number"][rows].tolist()))
+        response.thread_ids.extend(map(tokens.format_thread_id, table["thread"][rows].tolist()))
 
 
 def _add_rows(

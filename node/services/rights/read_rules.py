@@ -109,6 +109,12 @@ def _check_query(
     _check_filter(scope, request.query.filter, allowed)
 
 
+def _check_query_page(scope: ReadScope, request: Any) -> None:
+    _check_query(scope, request)
+    if request.ids_only:  # The ID of a stored thread can name a hidden message.
+        _check_whole_account(scope, request)
+
+
 def _check_query_changes(scope: ReadScope, request: Any) -> None:
     # The MODSEQ of a message also rises with changes that the delegate is not told of.
     _check_query(scope, request, _QUERY_CONDITIONS - {"modseq_min"})
@@ -173,7 +179,7 @@ RULES: Mapping[str, Callable[[ReadScope, Any], None]] = {
     "ListDerived": lambda scope, request: scope.require_id(request.uid_set.mailbox_id),
     "ListMailboxChanges": lambda scope, request: scope.require_id(request.mailbox_id),
     "SearchMessages": _check_search,
-    "QueryMessages": _check_query,
+    "QueryMessages": _check_query_page,
     "ListQueryChanges": _check_query_changes,
     "SortUids": lambda scope, request: scope.require_id(request.mailbox_id),
     "BatchGetThreads": _check_any_mailbox,

@@ -78,6 +78,7 @@ class QueryMessagesRequest(_message.Message):
     LIMIT_FIELD_NUMBER: _builtins.int
     VIEW_FIELD_NUMBER: _builtins.int
     INCLUDE_SNIPPETS_FIELD_NUMBER: _builtins.int
+    IDS_ONLY_FIELD_NUMBER: _builtins.int
     account_id: _builtins.str
     position: _builtins.int
     """The position of the first row, counting from 0. A negative position counts from the end of the
@@ -97,6 +98,11 @@ class QueryMessagesRequest(_message.Message):
     """Also returns the snippet of each row. A page then has at most 100 rows, and ends early if their
     snippets take half of the deadline. Nodes before 0.7.0 return no snippets.
     """
+    ids_only: _builtins.bool
+    """Returns message_ids and thread_ids instead of rows, which is much faster, and allows a limit of
+    100,000. It excludes include_snippets, and needs feature level 6. A principal needs the right r
+    in the whole account.
+    """
     @_builtins.property
     def read_options(self) -> _common_pb2.ReadOptions: ...
     @_builtins.property
@@ -113,10 +119,11 @@ class QueryMessagesRequest(_message.Message):
         limit: _builtins.int | None = ...,
         view: _message_pb2.MessageView.ValueType = ...,
         include_snippets: _builtins.bool = ...,
+        ids_only: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_limit", b"_limit", "limit", b"limit", "query", b"query", "read_options", b"read_options"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_limit", b"_limit", "account_id", b"account_id", "anchor", b"anchor", "anchor_offset", b"anchor_offset", "include_snippets", b"include_snippets", "limit", b"limit", "position", b"position", "query", b"query", "read_options", b"read_options", "view", b"view"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_limit", b"_limit", "account_id", b"account_id", "anchor", b"anchor", "anchor_offset", b"anchor_offset", "ids_only", b"ids_only", "include_snippets", b"include_snippets", "limit", b"limit", "position", b"position", "query", b"query", "read_options", b"read_options", "view", b"view"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__limit: _TypeAlias = _typing.Literal["limit"]  # noqa: Y015
     _WhichOneofArgType__limit: _TypeAlias = _typing.Literal["_limit", b"_limit"]  # noqa: Y015
@@ -134,6 +141,8 @@ class QueryMessagesResponse(_message.Message):
     POSITION_FIELD_NUMBER: _builtins.int
     TOTAL_FIELD_NUMBER: _builtins.int
     LIMIT_FIELD_NUMBER: _builtins.int
+    MESSAGE_IDS_FIELD_NUMBER: _builtins.int
+    THREAD_IDS_FIELD_NUMBER: _builtins.int
     state: _builtins.str
     """Pass this to ListQueryChanges as since_state (queryState)."""
     position: _builtins.int
@@ -141,14 +150,22 @@ class QueryMessagesResponse(_message.Message):
     total: _builtins.int
     """The number of rows in the entire list."""
     limit: _builtins.int
-    """The limit that was applied. It is lower than requested only if that exceeds 1,000, if the
-    rows would not fit in a response of 4 MiB, or because of include_snippets.
+    """The limit that was applied. It is lower than requested only if that exceeds the maximum, if
+    the rows would not fit in a response of 4 MiB, or because of include_snippets.
     """
     @_builtins.property
     def served(self) -> _common_pb2.Served: ...
     @_builtins.property
     def rows(self) -> _containers.RepeatedCompositeFieldContainer[Global___QueryRow]:
         """There are exactly `limit` rows, unless the list ends before that."""
+
+    @_builtins.property
+    def message_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """With ids_only: the message at each position of the page."""
+
+    @_builtins.property
+    def thread_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """With ids_only: the thread of each of message_ids."""
 
     def __init__(
         self,
@@ -159,10 +176,12 @@ class QueryMessagesResponse(_message.Message):
         position: _builtins.int = ...,
         total: _builtins.int = ...,
         limit: _builtins.int = ...,
+        message_ids: _abc.Iterable[_builtins.str] | None = ...,
+        thread_ids: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["served", b"served"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["limit", b"limit", "position", b"position", "rows", b"rows", "served", b"served", "state", b"state", "total", b"total"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["limit", b"limit", "message_ids", b"message_ids", "position", b"position", "rows", b"rows", "served", b"served", "state", b"state", "thread_ids", b"thread_ids", "total", b"total"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
