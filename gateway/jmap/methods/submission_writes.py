@@ -147,7 +147,10 @@ class WritableSubmissionType(SubmissionType, SinglyWrittenType):
 
 
 def _parse_envelope(envelope: JsonMembers, request: pb.SendMessageRequest) -> None:
-    sender = envelope.enter("mailFrom", envelope.require("mailFrom", dict))
+    # aerc 0.20 spells this property in lower case.
+    is_misspelled = "mailfrom" in envelope.values and "mailFrom" not in envelope.values
+    name = "mailfrom" if is_misspelled else "mailFrom"
+    sender = envelope.enter(name, envelope.require(name, dict))
     request.mail_from = sender.require("email", str)
     if not request.mail_from:
         raise SetError("forbiddenMailFrom", "the envelope needs a sender")

@@ -55,6 +55,14 @@ async def test_one_request_composes_sends_and_files_an_email(site, user):
     assert await user.destroy("EmailSubmission", submission_id) == "ok"
 
 
+async def test_the_envelope_of_aerc_is_accepted(user):
+    """The spelling `mailfrom` names the sender, who is checked as usual."""
+    envelope = {"mailfrom": {"email": user.name}, "rcptTo": [{"email": "zoe@remote.test"}]}
+    assert (await _submit(user, envelope))["envelope"]["mailFrom"]["email"] == user.name
+    envelope["mailfrom"] = {"email": "another@example.org"}
+    assert (await _submit(user, envelope))["type"] == "forbiddenMailFrom"
+
+
 async def test_a_held_submission_can_be_canceled(site, user):
     """A cancellation empties the queue, and appears in the changes."""
     held = await _submit(user, _make_envelope(user.name, "zoe@remote.test", HOLDFOR="86400"))
