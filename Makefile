@@ -109,7 +109,7 @@ figures: $(VENV) ## measure and write all published figures, resumably (140 minu
 
 # `make NAME` is short for `make bench NAME=NAME`.
 BENCHMARKS := bulk cold compare domains failover growth imap imap-first-syncs imap-growth imap-idle \
-	imap-large-messages imap-million imap-shared-lists import large large-shard load mailbox-size \
+	imap-large-messages imap-million imap-shared-lists import jmap large large-shard load mailbox-size \
 	many-accounts many-shards micro placement pop3 profile query rehearse scale search sieve \
 	sites slow-disk steady-load sustained tradeoffs web-accounts witness written
 .PHONY: $(BENCHMARKS)

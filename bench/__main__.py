@@ -23,6 +23,7 @@ BENCHES = {
     "imap-million": ("imap.million", "opening a mailbox of a million messages over IMAP"),
     "imap-shared-lists": ("imap.shared_lists", "LIST with the mailboxes of 1, 10 and 100 owners"),
     "import": ("importing", "import 100,000 messages from a Maildir, with two interruptions"),
+    "jmap": ("jmap.run", "the first screen of an inbox over JMAP, compared with Cyrus"),
     "large": ("large", "memory use of ten concurrent uploads of 50 MiB"),
     "large-shard": ("growth.large_shard", "move, scrub, back up and split a shard of 10 GiB"),
     "load": ("load", "a Locust load test that verifies the final message count"),

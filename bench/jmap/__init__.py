@@ -1,0 +1,1 @@
+"""The benchmark of JMAP, which is paired with Cyrus."""
