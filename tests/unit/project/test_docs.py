@@ -70,8 +70,10 @@ def test_every_command_and_exit_status_is_on_its_page() -> None:
 @pytest.mark.parametrize("kind", [NodeSettings, RouterSettings])
 def test_every_setting_is_on_its_page(kind: type[NodeSettings | RouterSettings]) -> None:
     """The configuration reference has each setting's type, default, variable and description."""
-    # The last section has the listen_address of a web process, which has another default.
-    page = gen_docs.render_configuration_page().partition("\n## Web process\n")[0]
+    # Other processes have settings of the same name with another meaning, such as zone.
+    others = {"Node", "Router", "Gateway", "Web process"} - {kind.__name__.removesuffix("Settings")}
+    sections = gen_docs.render_configuration_page().split("\n## ")
+    page = "\n".join(each for each in sections if each.partition("\n")[0] not in others)
     for name in kind.model_fields:
         row = rf"^\| `{name}` \| [^|]+ \| [^|]+ \| `MAILRAFT_{name.upper()}` \| \S.{{10,}} \|$"
         assert len(re.findall(row, page, re.MULTILINE)) == 1, name
