@@ -213,7 +213,7 @@ async def test_calls_in_progress_complete(nodes, mail, monkeypatch):
 
     gate, parts = CallGate(monkeypatch), itertools.count()
     gate.hold(blob_source, "read_body", lambda *_: next(parts) == 1)
-    gate.hold(uploads._UploadStream, "_send", lambda stream: stream._sent_bytes)
+    gate.hold(uploads._UploadStream, "_propose_part", lambda stream: stream._sent_bytes)
     gate.hold(Replica, "accept")
     downloaded, *receipts = await gate.split_during(
         nodes,
