@@ -282,7 +282,7 @@ async def test_trimmed_changes_do_not_weaken_session_reads(monkeypatch: pytest.M
         state = await _create_account_and_get_state(mail)
         await mail.deliver(MAIL, to=[ALICE])
 
-        def gone(*_: object) -> None:
+        def gone(*_: object, **_options: object) -> None:
             raise MailstoreError(error_pb2.ERROR_REASON_STATE_TOO_OLD, "trimmed")
 
         monkeypatch.setattr(node_changes, "list_changes", gone)
