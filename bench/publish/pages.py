@@ -12,7 +12,7 @@ import jinja2
 from bench import figures
 from bench.figures import ROOT
 from bench.publish.catalog import PUBLISHED
-from bench.publish.tables import RecordedResult, parse_number
+from bench.publish.tables import RecordedResult, list_measured, parse_number
 
 HERE = Path(__file__).parent
 PLOTS = {
@@ -37,19 +37,22 @@ def render_pages() -> dict[Path, str]:
 
 def _render(template: str) -> str:
     environment = jinja2.Environment(  # noqa: S701  # The output is Markdown.
-        undefined=jinja2.StrictUndefined, keep_trailing_newline=True
+        loader=jinja2.FileSystemLoader(HERE),
+        undefined=jinja2.StrictUndefined,
+        keep_trailing_newline=True,
     )
     environment.filters |= {
         "number": parse_number,
         "whole": lambda value: f"{value:,.0f}",
         "planned": lambda cell: math.ceil(round(parse_number(cell) * 100, 6)) / 100,
     }
-    # A new benchmark has no result yet. A template fails on that unless it tests for the name.
-    measured = [name for name in sorted(PUBLISHED) if (figures.RESULTS / f"{name}.md").exists()]
-    results = {name.replace("-", "_"): RecordedResult(name) for name in measured}
-    text = environment.from_string((HERE / template).read_text("utf-8")).render(
+    # A new benchmark has no result yet, so its section tests `NAME is defined`.
+    results = {name.replace("-", "_"): RecordedResult(name) for name in list_measured()}
+    text = environment.get_template(template).render(
         results,
         results=list(results.values()),
+        unmeasured=sorted(PUBLISHED.keys() - list_measured()),
+        not_measured=lambda name: f"The benchmark `{name}` has no published result yet.",
         is_mixed=len({each.conditions for each in results.values()}) > 1,
     )
     return re.sub(r"\n{3,}", "\n\n", text)
@@ -66,7 +69,8 @@ def _list_outdated_plots() -> list[str]:
     return [
         name
         for name, path in PLOTS.items()
-        if not (path.exists() and path.read_text("utf-8").endswith(_format_stamp(name)))
+        if name in list_measured()
+        and not (path.exists() and path.read_text("utf-8").endswith(_format_stamp(name)))
     ]
 
 

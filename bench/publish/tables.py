@@ -6,6 +6,7 @@ import re
 from collections.abc import Sequence
 
 from bench import figures
+from bench.publish.catalog import PUBLISHED
 
 CONDITIONS_LABEL = "Digest of the product code, the machine and the corpus directory"
 
@@ -59,6 +60,11 @@ class RecordedResult:
     def conditions(self) -> str:
         """A digest that comparable results share, even if their commits differ."""
         return self.find(rf"{CONDITIONS_LABEL}: (\w+)")
+
+
+def list_measured() -> list[str]:
+    """Return the benchmarks of the catalog that have a published result."""
+    return [name for name in sorted(PUBLISHED) if (figures.RESULTS / f"{name}.md").exists()]
 
 
 def parse_number(cell: str) -> float:
