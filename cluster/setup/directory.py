@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-import fcntl
 import os
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
-from mailraft.cluster.errors import FolderInUseError
+from mailraft.cluster.directory_lock import lock_directory
 from mailraft.common import file_status, private_files
 
 CLUSTER_VARIABLE = "MAILRAFT_CLUSTER"
@@ -64,18 +63,12 @@ class SetupDirectory:
     def lock(self) -> Iterator[None]:
         """Create the directory, and exclude other runs of the setup. Raises FolderInUseError."""
         existed = file_status.exists(self.path)
-        private_files.make_directory(self.path)
-        descriptor = os.open(self.path, os.O_RDONLY | os.O_DIRECTORY)
-        try:
+        with lock_directory(self.path, f"another mailraft setup is using {self.path}"):
             try:
-                fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
-            except BlockingIOError:
-                raise FolderInUseError(f"another mailraft setup is using {self.path}") from None
-            yield
-        finally:
-            os.close(descriptor)
-            if not existed and not any(self.path.iterdir()):
-                self.path.rmdir()  # The run was rejected, perhaps because of a mistyped path.
+                yield
+            finally:
+                if not existed and not any(self.path.iterdir()):
+                    self.path.rmdir()  # The run was rejected, perhaps because of a mistyped path.
 
 
 def get_default_link() -> Path:

@@ -11,9 +11,10 @@ import grpc
 
 from mailraft.cluster.control.member import ClusterMember
 from mailraft.cluster.control.seeds.registration import NodeRegistrar
-from mailraft.cluster.control.seeds.volume import NodeVolume, lock_directory
+from mailraft.cluster.control.seeds.volume import NodeVolume
 from mailraft.cluster.control.seeds.waiting import WaitingNode, create_waiting_server
 from mailraft.cluster.control.topology.maps import ClusterMaps
+from mailraft.cluster.directory_lock import lock_directory
 from mailraft.cluster.errors import ClusterError
 from mailraft.node.common.interfaces import MAP_FILE, LogCorruptError
 from mailraft.node.engine.errors import EngineError
@@ -52,7 +53,9 @@ class SeededNode:
         """Listen and return at once, so that a waiting process responds to probes and signals."""
         options = self._options
         async with AsyncExitStack() as resources:
-            resources.enter_context(lock_directory(options.data_dir))
+            # No store protects the directory while the node waits for admission.
+            conflict_message = f"another node is running in {options.data_dir}"
+            resources.enter_context(lock_directory(options.data_dir, conflict_message))
             volume = NodeVolume(options.data_dir, self._description.name)
             if not volume.is_recorded:
                 # A registration that is repeated after a crash must have the same ID.

@@ -2,20 +2,16 @@
 
 from __future__ import annotations
 
-import fcntl
 import hashlib
 import json
 import logging
-import os
 import secrets
-from collections.abc import Iterator
-from contextlib import contextmanager
 from pathlib import Path
 
 from google.protobuf import json_format
 
 from mailraft.cluster.control.topology import mapfile
-from mailraft.cluster.errors import FileError, FolderInUseError, MapFileError, SettingsError
+from mailraft.cluster.errors import FileError, MapFileError, SettingsError
 from mailraft.common import file_status, private_files
 from mailraft.node.common.interfaces import MAP_FILE
 from mailraft.v1 import cluster_pb2
@@ -140,18 +136,3 @@ def find_member(cluster_map: cluster_pb2.ClusterMap, name: str) -> cluster_pb2.N
         if node.name == name and node.state != cluster_pb2.NODE_STATE_REMOVED:
             return node
     return None
-
-
-@contextmanager
-def lock_directory(directory: Path) -> Iterator[None]:
-    """Create and lock a data directory, which no store protects while its node waits."""
-    private_files.make_directory(directory)
-    descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
-    try:
-        try:
-            fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except BlockingIOError:
-            raise FolderInUseError(f"another node is running in {directory}") from None
-        yield
-    finally:
-        os.close(descriptor)

@@ -12,13 +12,12 @@ from mailraft.cluster.control import rejoin_signal, startup
 from mailraft.cluster.control.map_follower import MapFollower
 from mailraft.cluster.control.seeds import joining, probing
 from mailraft.cluster.control.seeds.registration import NodeRegistrar
-from mailraft.cluster.control.seeds.volume import NodeVolume, lock_directory
+from mailraft.cluster.control.seeds.volume import NodeVolume
 from mailraft.cluster.control.seeds.waiting import WaitingNode, create_waiting_server
 from mailraft.cluster.control.topology import mapfile
 from mailraft.cluster.control.topology.maps import FILE_NAME, ClusterMaps
 from mailraft.cluster.errors import (
     FileError,
-    FolderInUseError,
     NotReadyError,
     SecondClusterError,
     SettingsError,
@@ -301,8 +300,6 @@ def test_a_volume_keeps_its_identity(tmp_path):
     assert restarted.compute_registration_id("b:1") != volume.compute_registration_id("a:1")
     with pytest.raises(SettingsError, match="belongs to n2, not to n3"):
         NodeVolume(tmp_path, "n3")
-    with lock_directory(tmp_path), pytest.raises(FolderInUseError), lock_directory(tmp_path):
-        pass
 
 
 @pytest.mark.parametrize("name", ["volume.json", "db"])
