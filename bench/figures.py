@@ -63,8 +63,8 @@ def describe_commit() -> str:
 
 
 def list_changes() -> str:
-    """Return the modified and untracked files, except where benchmarks write their output."""
-    return run_git("status", "--porcelain", "--", ":!bench/results", ":!docs", ":!README.md")
+    """Return the modified and untracked files, except for results and documentation."""
+    return run_git("status", "--porcelain", "--", ":!bench/results", ":!docs", ":!*.md")
 
 
 def run_git(*arguments: str) -> str:

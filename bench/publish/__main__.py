@@ -1,7 +1,8 @@
 """Measure the published figures, and then write bench/results, the pages and the plots.
 
 Results are collected in build/figures, and published when all are complete. After an interruption
-or a failure, the same command runs only the remaining benchmarks.
+or a failure, the same command runs only the remaining benchmarks. A published result counts as
+completed if it is from the same product code, machine and corpus.
 """
 
 from __future__ import annotations
@@ -31,7 +32,7 @@ def parse_arguments(arguments: Sequence[str]) -> argparse.Namespace:
         parser.add_argument(flag, action="store_true", help=description)
     modes = parser.add_mutually_exclusive_group()
     for flag, description in {
-        "--restart": "discard the collected results of the chosen benchmarks first",
+        "--restart": "measure the chosen benchmarks again, even if they have completed",
         "--dry-run": "only print the remaining benchmarks and the missing programs",
         "--render": "only write the pages and the outdated plots from bench/results",
         "--check": "only check that the pages and plots match bench/results",
@@ -49,7 +50,7 @@ def _measure(directory: Path, options: argparse.Namespace) -> int:
     measurement = Measurement(directory, is_quick=options.quick)
     if options.restart:
         for name in options.only:
-            measurement.discard(name)
+            measurement.restart(name)
     completed = measurement.list_completed()
     remaining = {name: PUBLISHED[name] for name in options.only if name not in completed}
     for name in options.only:
@@ -75,10 +76,10 @@ def _publish(measurement: Measurement, *, is_partial: bool) -> None:
     if (absent := [name for name in PUBLISHED if name not in completed]) and not is_partial:
         print(f"Nothing is published until these have completed: {', '.join(absent)}")
         return
-    for name in completed:
+    for name in measurement.list_collected():
         measurement.publish(name)
     pages.write_all()
-    print("Published. Check that the text of docs/figures.md still agrees with its figures.")
+    print("Published. Review and commit bench/results, docs and README.md.")
 
 
 def main(arguments: Sequence[str]) -> int:

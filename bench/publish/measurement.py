@@ -15,7 +15,7 @@ from pathlib import Path
 from bench import figures
 from bench.publish.catalog import PUBLISHED
 from bench.publish.conditions import MeasurementRefusedError, describe_conditions
-from bench.publish.tables import CONDITIONS_LABEL
+from bench.publish.tables import CONDITIONS_LABEL, RecordedResult, list_measured
 
 COMMAND = (sys.executable, "-u", "-m", "bench")
 DEADLINE_FACTOR = 6  # A benchmark is stopped after this multiple of its estimated duration.
@@ -26,31 +26,48 @@ class Measurement:
     """A directory with each benchmark's log and result, and a record of each completed one."""
 
     def __init__(self, directory: Path, *, is_quick: bool) -> None:
-        self.directory, self._is_quick = directory, is_quick
+        self.directory = directory
+        self._is_quick = is_quick
         self._conditions = describe_conditions()
+        self._digest = hashlib.sha256(json.dumps(self._conditions).encode()).hexdigest()[:12]
 
     def list_completed(self) -> list[str]:
         """Return the completed benchmarks, or refuse if one had other conditions."""
+        collected = self.list_collected()
+        return [name for name in PUBLISHED if name in collected or self._is_published(name)]
+
+    def list_collected(self) -> list[str]:
+        """Return the benchmarks whose results are in this directory."""
         names = [name for name in PUBLISHED if (self.directory / f"{name}.json").exists()]
         for name in names:
             recorded = json.loads((self.directory / f"{name}.json").read_bytes())
             _require_equal(name, recorded, self._conditions)
         return names
 
-    def discard(self, name: str) -> None:
+    def _is_published(self, name: str) -> bool:
+        if self._is_quick or (self.directory / f"{name}.restarted").exists():
+            return False
+        return name in list_measured() and RecordedResult(name).conditions == self._digest
+
+    def restart(self, name: str) -> None:
+        """Require a new run of a benchmark, even if its published result is current."""
+        # The file keeps the request in force after an interruption.
+        (self.directory / f"{name}.restarted").touch()
+        self._discard(name)
+
+    def _discard(self, name: str) -> None:
         for suffix in ("json", "md"):
             (self.directory / f"{name}.{suffix}").unlink(missing_ok=True)
 
     def publish(self, name: str) -> None:
-        """Copy a completed result to bench/results, with a digest of its conditions."""
-        digest = hashlib.sha256(json.dumps(self._conditions).encode()).hexdigest()[:12]
+        """Copy a collected result to bench/results, with a digest of its conditions."""
         provenance, _, rest = (self.directory / f"{name}.md").read_text("utf-8").partition("\n")
-        text = f"{provenance}\n{CONDITIONS_LABEL}: {digest}.\n{rest}"
+        text = f"{provenance}\n{CONDITIONS_LABEL}: {self._digest}.\n{rest}"
         (figures.RESULTS / f"{name}.md").write_text(text, "utf-8")
 
     def measure(self, name: str) -> bool:
         """Run one benchmark, and return whether it has completed."""
-        self.discard(name)
+        self._discard(name)
         benchmark, log = PUBLISHED[name], self.directory / f"{name}.log"
         arguments = benchmark.arguments.split() + (["--quick"] if self._is_quick else [])
         print(f"==> {name} (log: {log})", flush=True)

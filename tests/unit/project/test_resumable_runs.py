@@ -60,6 +60,32 @@ def test_figures_are_published_when_all_have_completed(tree):
     assert {each.stem for each in figures.RESULTS.iterdir()} == set(PUBLISHED)
 
 
+def test_published_results_count_in_a_fresh_clone(tree):
+    """A committed result is measured again only after a change to the product code."""
+    assert command.main(["--only", "sieve", "--partial"]) == 0
+    published = (figures.RESULTS / "sieve.md").read_text()
+    (tree / "docs").mkdir()
+    commit(tree / "docs/page.md", "text")
+    shutil.rmtree(tree / "build/figures")
+    assert command.main(["--only", "sieve,imap", "--partial"]) == 0
+    assert list_runs(tree) == ["sieve", "imap"]
+    assert (figures.RESULTS / "sieve.md").read_text() == published
+    commit(tree / "setup.py", "code")
+    shutil.rmtree(tree / "build/figures")
+    assert command.main(["--only", "sieve"]) == 0
+    assert list_runs(tree) == ["sieve", "imap", "sieve"]
+
+
+def test_a_published_result_satisfies_neither_a_trial_nor_a_restart(tree):
+    """Both run the benchmark, and a restart stays in force until a run has completed."""
+    assert command.main(["--only", "sieve", "--partial"]) == 0
+    assert command.main(["--only", "sieve", "--quick"]) == 0
+    (tree / "build/fail-sieve").touch()
+    assert command.main(["--only", "sieve", "--restart"]) == 1
+    assert command.main(["--only", "sieve"]) == 1
+    assert list_runs(tree) == ["sieve"] * 4
+
+
 @pytest.mark.parametrize("cause", ["product code", "machine", "modified"])
 def test_other_conditions_are_refused(tree, monkeypatch, capsys, cause):
     """No benchmark starts on other code, on another machine, or in a modified tree."""
