@@ -23,10 +23,11 @@ CORE_SOURCES := $(wildcard $(CORE)/*.cpp $(CORE)/*.h $(CORE)/*/*.h)
 # Paths reach the shell through the environment, because they may contain spaces.
 export CORPUS ?=
 export AGAINST ?=
+export CYRUS_ROOT ?=
 export IMAPTEST ?=
 
-# Print the targets of a makefile that have a description.
-list_targets = while IFS= read -r line; do case $$line in [a-z]*:*"\#\# "*) \
+# Print the targets of a makefile that have a description, without an optional prefix.
+list_targets = while IFS= read -r line; do case $$line in [a-z]*:*"\#\# "*) line=$${line\#$(2)}; \
 	printf '  %-17s %s\n' "$${line%%:*}" "$${line\#\#*\#\# }";; esac; done < $(1)
 
 include tests/suites.mk tests/levels.mk
@@ -35,7 +36,6 @@ include tests/suites.mk tests/levels.mk
 help: ## list these targets
 	@echo "usage: make TARGET"
 	@$(call list_targets,Makefile)
-	@$(call list_targets,tests/levels.mk)
 
 .PHONY: venv
 venv: $(VENV) ## install the locked dependencies and mailraft into .venv
@@ -73,13 +73,27 @@ $(VENV): requirements.lock pyproject.toml setup.py tools/lock_entries.py $(CORE_
 demo: $(VENV) ## start a cluster, deliver mail and kill a node (CORPUS=directory of your own mail)
 	@$(BIN)/python -m examples.demo $${CORPUS:+--corpus "$$CORPUS"}
 
+# Only the command line sets SUITE. The inner make clears it, because some suites run `make test`.
+SUITE :=
+SUITE_TARGET = $(filter $(SUITE) test-$(SUITE),$(COMMIT_SUITES) $(NIGHTLY_SUITES) $(RELEASE_SUITES) \
+	test-commit test-nightly test-release test-slice test-all)
+
 .PHONY: test
-test: $(VENV) ## run the fast tests (about 5 minutes on two cores; needs no root)
+test: $(VENV) ## run the fast tests (about 5 minutes on two cores; needs no root), or SUITE=name
+ifeq ($(SUITE),)
 	@$(call run_tests,not slow)
+else ifeq ($(words $(SUITE)) $(words $(SUITE_TARGET)),1 1)
+	@$(MAKE) $(SUITE_TARGET) SUITE=
+else
+	$(error unknown suite "$(SUITE)"; `make suites` lists the names)
+endif
 
 .PHONY: suites
-suites: ## list the test suites and randomized tests that can be run separately
-	@echo "usage: make SUITE"
+suites: ## list the levels and suites that `make test` can run
+	@echo "usage: make test SUITE=name"
+	@echo "levels:"
+	@$(call list_targets,tests/levels.mk,test-)
+	@echo "suites:"
 	@$(call list_targets,tests/suites.mk)
 
 .PHONY: coverage
@@ -104,14 +118,14 @@ web-screenshots: $(VENV) ## take the screenshots of docs/web.md (needs chromium 
 	@PYTHONPATH=tests/support $(BIN)/python -m tests.system.web.pages.screenshots
 
 .PHONY: figures
-figures: $(VENV) ## measure and write all published figures, resumably (140 minutes; CORPUS, ONLY, QUICK=1)
+figures: $(VENV) ## measure and write all published figures, resumably (hours; CORPUS, ONLY, QUICK=1)
 	@exec $(BIN)/python -m bench.publish $(BENCH_OPTIONS)
 
-# `make NAME` is short for `make bench NAME=NAME`.
-BENCHMARKS := bulk cold compare domains failover growth imap imap-first-syncs imap-growth imap-idle \
-	imap-large-messages imap-million imap-shared-lists import jmap large large-shard load mailbox-size \
+# Releases up to 0.6.0 offered these aliases of `make bench NAME=...`. New benchmarks get none.
+BENCHMARKS := bulk cold compare failover growth imap imap-first-syncs imap-growth imap-idle \
+	imap-large-messages imap-million imap-shared-lists import large large-shard load mailbox-size \
 	many-accounts many-shards micro placement pop3 profile query rehearse scale search sieve \
-	sites slow-disk steady-load sustained tradeoffs web-accounts witness written
+	tradeoffs web-accounts witness written
 .PHONY: $(BENCHMARKS)
 $(BENCHMARKS):
 	@$(MAKE) bench NAME=$@
@@ -121,7 +135,7 @@ $(BENCHMARKS):
 bench-check: $(VENV)
 	@$(BIN)/python -m bench micro --check
 
-# Install the systems that `make compare` and `make imap` measure, as root. Debian starts their
+# Install the systems that the benchmarks compare mailraft with, as root. Debian starts their
 # services; the benchmarks start their own instances and do not need those.
 .PHONY: compare-deps
 compare-deps: $(VENV)

@@ -1,7 +1,7 @@
-"""Run one benchmark: python -m bench NAME [options], or `make bench NAME=...`.
+"""Run one benchmark with `make bench NAME=...`.
 
-`--help` after a name lists its options. Most benchmarks start their own cluster in a temporary
-directory and take several minutes. `--quick` only checks that the benchmark works.
+OPTIONS=--help lists its options. Most benchmarks start their own cluster in a temporary
+directory and take several minutes. QUICK=1 only checks that the benchmark works.
 """
 
 from __future__ import annotations
@@ -61,7 +61,7 @@ def main() -> int:
         return 2
     print(__doc__)
     for each, (_, description) in BENCHES.items():
-        print(f"  {each:13} {description}")
+        print(f"  {each:19} {description}")
     return 0
 
 

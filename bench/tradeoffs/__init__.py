@@ -1,1 +1,1 @@
-"""`make tradeoffs`, which measures what each consistency level costs and provides."""
+"""Measures what each consistency level costs and provides."""

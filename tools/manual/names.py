@@ -87,6 +87,9 @@ class NameChecker:
             yield from (("make target", each) for each in targets if each not in self._targets)
             names = re.findall(r"\bNAME=([a-z][\w-]*)", arguments)
             yield from (("benchmark", each) for each in names if each not in self._benchmarks)
+            for suite in re.findall(r"\bSUITE=([a-z][\w-]*)", arguments):
+                if self._targets.isdisjoint({suite, f"test-{suite}"}):
+                    yield "suite", suite
         for name in re.findall(r"\bMAILRAFT_\w+", text):
             if not _is_listed(name, self._variables):
                 yield "environment variable", name

@@ -1,6 +1,6 @@
 """No command of the gateway grows faster than n log n or blocks the event loop.
 
-`make imap-growth` runs the same check with larger sizes.
+`make bench NAME=imap-growth` runs the same check with larger sizes.
 """
 
 from __future__ import annotations

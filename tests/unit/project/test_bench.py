@@ -27,11 +27,11 @@ ROOT = figures.ROOT
 # ---- The runner and bench/results ----------------------------------------------------------------
 
 
-def test_every_benchmark_has_a_target_and_a_main() -> None:
-    """Every benchmark has a make target and a `main` function for `python -m bench NAME`."""
+def test_every_benchmark_has_a_main() -> None:
+    """Every benchmark has a `main` function, and every alias in the Makefile names a benchmark."""
     makefile = (ROOT / "Makefile").read_text().replace("\\\n", " ")
     [targets] = re.findall(r"^BENCHMARKS := (.*)$", makefile, re.MULTILINE)
-    assert targets.split() == sorted(runner.BENCHES)
+    assert set(targets.split()) <= runner.BENCHES.keys()
     for module, _ in runner.BENCHES.values():
         assert callable(import_module(f"bench.{module}").main)
 

@@ -41,6 +41,24 @@ def test_directory_name_with_spaces(invocation: tuple[str, str], tmp_path: Path)
 
 
 @pytest.mark.parametrize(
+    ("suite", "status", "output"),
+    [
+        ("sim", 0, "tests.sim.run --seeds 7"),
+        ("commit", 0, "not slow"),
+        ("clean", 2, "unknown suite"),
+    ],
+)
+def test_a_suite_is_chosen_by_name(suite: str, status: int, output: str) -> None:
+    """`make test` runs a suite with its variables, or a level, but no other target."""
+    # With these variables, the recipes need no virtual environment and only print their commands.
+    variables = ["VENV=", "BIN=echo ", "COMMIT_SUITES=test", "SEEDS=7"]
+    command = ["make", "test", f"SUITE={suite}", *variables]
+    result = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
+    assert result.returncode == status
+    assert output in result.stdout + result.stderr
+
+
+@pytest.mark.parametrize(
     ("change", "remedy"),
     [
         ("sys.modules['ensurepip'] = None", "python3-venv"),

@@ -60,6 +60,7 @@ def check(names, tmp_path):
         ("    export MAILRAFT_SERVR=a", "variable `MAILRAFT_SERVR`"),
         ("`mailraft_redy`", "metric `mailraft_redy`"),
         ("`make lint tests`", "make target `tests`"),
+        ("`make test SUITE=weekly`", "suite `weekly`"),
         ("`make bench NAME=lint`", "benchmark `lint`"),
     ],
 )
