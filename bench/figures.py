@@ -1,4 +1,4 @@
-"""Formats and records the result of a benchmark, as one Markdown file in bench/results."""
+"""Formats and records the result of a benchmark, as one Markdown file."""
 
 from __future__ import annotations
 
@@ -11,8 +11,6 @@ from collections.abc import Iterable, Sequence
 from importlib.metadata import version
 from pathlib import Path
 
-from bench.publish.catalog import PUBLISHED
-
 ROOT = Path(__file__).resolve().parents[1]
 RESULTS = ROOT / "bench" / "results"
 # `make figures` collects the results in the directory that this environment variable names.
@@ -21,8 +19,8 @@ GIT_DEADLINE_S = 10.0
 
 
 def write(name: str, lines: Iterable[str]) -> None:
-    """Record a result. Only `make figures` replaces published ones, so that they stay one set."""
-    default = ROOT / "build" / "results" if name in PUBLISHED else RESULTS
+    """Record a result. Only `make figures` writes to bench/results, so that it stays one set."""
+    default = ROOT / "build" / "results"
     path = Path(os.environ.get(DIRECTORY_VARIABLE) or default, f"{name}.md")
     path.parent.mkdir(parents=True, exist_ok=True)
     path.write_text("\n".join(lines) + "\n", "utf-8")

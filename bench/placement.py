@@ -1,6 +1,6 @@
 """Simulate replica placement on 1,000 nodes.
 
-The result is deterministic, and a test compares it with bench/results. Each host has four nodes
+The result is deterministic, and a test checks its balance and its moves. Each host has four nodes
 with weights 1, 1, 2 and 4, and the hosts are in ten zones. A joining or leaving zone has a tenth of
 the nodes. A joining node has weight 2, a leaving or replaced node weight 1, and a reweighted node
 weight 4. See docs/design/cluster.md.

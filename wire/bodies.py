@@ -27,6 +27,7 @@ from mailraft.wire import feature_levels
 _HEADER = struct.Struct("<BBBBI")
 HEADER_BYTES = _HEADER.size
 _FORMAT, _IDENTITY, _ZSTD = 1, 0, 1
+# Level 1 is faster, but disk space costs a mail store more than the time to compress.
 ZSTD_LEVEL = 3
 # With the dictionary, level 4 saves about 4% over level 3 at a small CPU cost.
 DICTIONARY_LEVEL = 4

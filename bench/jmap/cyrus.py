@@ -50,10 +50,15 @@ SERVICES {{
 """
 
 
+def get_root() -> Path:
+    """Return the root file system that has Cyrus, which may be a chroot of another release."""
+    return Path(os.environ.get("CYRUS_ROOT") or "/").resolve()
+
+
 def find_missing_requirement(root: Path) -> str:
     """Return why the Cyrus of a root file system cannot run, or "" if it can."""
     if not all((root / _PROGRAMS / each).exists() for each in ("imapd", "httpd")):
-        return f"cyrus-imapd and cyrus-caldav are not installed in {root}"
+        return f"cyrus-imapd and cyrus-caldav of Debian 13 are not in {root} (set CYRUS_ROOT)"
     return "" if os.geteuid() == 0 else "Cyrus must be started by root"
 
 

@@ -15,7 +15,7 @@ from statistics import median
 from bench import figures, harness, pairing
 from bench.compare import search_index
 from bench.compare.mailraft_server import NO_SCRUB, ConfiguredCluster
-from bench.jmap.cyrus import find_missing_requirement, run_cyrus
+from bench.jmap.cyrus import find_missing_requirement, get_root, run_cyrus
 from bench.jmap.inbox import MeasuredInbox, MeasuredServer
 from bench.logins import create_login
 from mailraft.cluster.local.cluster import LocalOptions
@@ -104,11 +104,8 @@ def main(arguments: Sequence[str]) -> int:
     parser = argparse.ArgumentParser(prog="bench jmap")
     parser.add_argument("--quick", action="store_true", help="use 200 and 2,000 messages")
     parser.add_argument("--rounds", type=pairing.parse_rounds, default=ROUNDS)
-    parser.add_argument(
-        "--cyrus-root", type=Path, default="/", help="the root file system that has Cyrus"
-    )
     options = parser.parse_args(arguments)
-    root = options.cyrus_root.resolve()
+    root = get_root()
     if missing := find_missing_requirement(root):
         parser.error(missing)
     lines = [figures.format_provenance("make bench NAME=jmap"), ""]

@@ -20,6 +20,8 @@ _STORES = ("etcd", "postgres", "nats", "dovecot", "corpus")
 # Each key names a file in bench/results. Short benchmarks come first, so that faults show early.
 PUBLISHED = {
     "sieve": PublishedBenchmark("sieve --rounds 4", 2, ("dovecot", "pigeonhole", "corpus")),
+    "many-shards": PublishedBenchmark("many-shards", 2),
+    "imap-idle": PublishedBenchmark("imap-idle", 4),
     "sites": PublishedBenchmark("sites", 3, ("links",)),
     "tradeoffs": PublishedBenchmark("tradeoffs", 7, ("etcd", "links")),
     "imap": PublishedBenchmark("imap --rounds 4", 5, ("dovecot", "pop3", "mbsync", "corpus")),
@@ -29,6 +31,7 @@ PUBLISHED = {
     ),
     "compare": PublishedBenchmark("compare --rows rotation --rounds 4 --slice 0.5", 9, _STORES),
     "query": PublishedBenchmark("query", 8),
+    "jmap": PublishedBenchmark("jmap", 15, ("cyrus",)),
     "growth": PublishedBenchmark("growth", 43, disk_gib=40),
     "sustained": PublishedBenchmark("sustained", 50, ("etcd", "xapian", "corpus"), disk_gib=10),
 }

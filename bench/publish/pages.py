@@ -9,7 +9,6 @@ from pathlib import Path
 
 import jinja2
 
-from bench import figures
 from bench.figures import ROOT
 from bench.publish.catalog import PUBLISHED
 from bench.publish.tables import RecordedResult, list_measured, parse_number

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 
 from bench import figures
 from bench.publish.catalog import PUBLISHED
@@ -49,10 +49,10 @@ class RecordedResult:
             chosen = [[self.get(row, n, table) for n in range(len(headings))] for row in rows]
         return "\n".join(figures.table(headings, chosen))
 
-    def join(self, *columns: str, tables: Sequence[int]) -> str:
+    def join(self, *columns: str, tables: Sequence[int], omit: Collection[str] = ()) -> str:
         """Format the given columns of several tables that have the same rows."""
         sources = {heading: table for table in tables for heading in self.tables[table][0]}
-        names = [cells[0] for cells in self.tables[tables[0]][1:]]
+        names = [cells[0] for cells in self.tables[tables[0]][1:] if cells[0] not in omit]
         rows = [[self.get(name, each, sources[each]) for each in columns] for name in names]
         return "\n".join(figures.table(columns, rows))
 

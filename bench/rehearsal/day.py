@@ -380,7 +380,7 @@ def _table(rows: Sequence[StepResult]) -> Iterable[str]:
 
 
 def summary(rows: Iterable[StepResult]) -> list[str]:
-    """Return the summary table for bench/results."""
+    """Return the summary table of the result."""
     columns = ("step", "s", "calls", "failed", "p99 ms", "longest write s")
     cells = (dict(zip(StepResult.HEADER, row.cells(), strict=True)) for row in rows)
     return figures.table(columns, ([each[name] for name in columns] for each in cells))

@@ -38,7 +38,7 @@ class RaftSettings:
     tick_s: float = 0.05
     # The commit index is sent with the next entry, or by itself if no entry follows within this
     # time. This halves the messages of occasional writes. A reader that needs the index requests
-    # it.
+    # it. A longer wait would save more messages, but followers would serve older data.
     commit_notice_s: float = 0.02
     # A follower without readers applies at most one batch in this time, unless the batch reaches
     # one of the two limits. For such a follower, this time also replaces `commit_notice_s`.

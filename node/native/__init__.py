@@ -21,4 +21,7 @@ output with that of Python. `make fuzz-native` does the same under the sanitizer
 
 Hashing and compression stay outside the core, because their packages are already native. Rejecting
 invalid requests in the core would duplicate every error message.
+
+Compiling the Python code with mypyc would gain little, because most of its time goes to attribute
+access, protobuf objects and RocksDB.
 """

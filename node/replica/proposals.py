@@ -3,6 +3,9 @@
 An entry is applied without interruption, and all RPCs on the node wait in the meantime. The number
 of messages that one entry affects is therefore limited, and small commands do not queue behind
 large commands of other accounts.
+
+A committed command is acknowledged only after it is applied. Earlier responses would lower the
+throughput, because the callers' next commands would arrive in more and smaller entries.
 """
 
 from __future__ import annotations

@@ -4,6 +4,8 @@ For a read that any replica may serve, two replicas are drawn at random and the 
 cost is chosen. This method, "the power of two choices" (Mitzenmacher 2001), spreads load nearly as
 well as choosing the best of all replicas, without sending all clients to the same one. If possible,
 one of the two is in the caller's zone.
+
+Sending all concurrent reads to one replica would form larger batches, but leave the others idle.
 """
 
 from __future__ import annotations

@@ -18,6 +18,7 @@ from bench.harness import Workload, WorkloadResult, percentile, run, run_units
 from bench.load import LoadResult, RequestStats, read_requests
 from bench.micro.observability import MetricsLayer
 from bench.micro.run import REGRESSION_FACTOR, measure, regressions
+from bench.publish.catalog import PUBLISHED
 from bench.tradeoffs import loopback
 from bench.tradeoffs.loopback import Availability, LevelResult
 
@@ -36,15 +37,11 @@ def test_every_benchmark_has_a_main() -> None:
         assert callable(import_module(f"bench.{module}").main)
 
 
-def test_every_result_has_a_command_and_a_method() -> None:
-    """Each result begins with its command, and the guide to the benchmarks links to it."""
-    guide = (ROOT / "bench/README.md").read_text("utf-8")
-    paths = list(figures.RESULTS.iterdir())
-    assert {each.name for each in paths} == set(re.findall(r"\(results/(.+?)\)", guide))
-    for path in paths:
-        found = re.match(r"`(?:make bench NAME=([a-z-]+)|python -m )", path.read_text("utf-8"))
-        assert found, path
-        assert found[1] in {None, *runner.BENCHES}
+def test_every_result_is_one_that_make_figures_measures() -> None:
+    """No other file is in bench/results, and each result begins with its command."""
+    for path in figures.RESULTS.iterdir():
+        benchmark = PUBLISHED[path.stem].arguments.split()[0]
+        assert path.read_text("utf-8").startswith(f"`make bench NAME={benchmark}")
 
 
 # ---- The load harness ----------------------------------------------------------------------------
@@ -236,9 +233,7 @@ def test_tradeoffs_reports_each_level() -> None:
 @pytest.mark.slow
 @pytest.mark.timeout(300)
 def test_placement_at_a_thousand_nodes() -> None:
-    """At 1,000 nodes, skew is bounded, changes move few replicas, and the page matches a fresh
-    run.
-    """
+    """At 1,000 nodes, skew is bounded and changes move few replicas."""
     simulations = [placement.simulate(size) for size in placement.SIZES]
     assert (simulations[0].size.nodes, simulations[0].size.shards) == (1_000, 16_384)
     for each in simulations:
@@ -251,10 +246,6 @@ def test_placement_at_a_thousand_nodes() -> None:
             assert outcome.moved < outcome.moved_by_ring, outcome
             assert outcome.skew < 1.11, outcome
             assert outcome.leader_skew < 1.11, outcome
-    recorded = (figures.RESULTS / "placement.md").read_text("utf-8").splitlines()
-    assert list(placement.report(simulations[0])) == recorded, (
-        "run `make bench NAME=placement` and review the difference"
-    )
 
 
 # ---- The microbenchmarks -------------------------------------------------------------------------

@@ -131,7 +131,8 @@ def test_a_single_benchmark_does_not_replace_a_published_result(tree, monkeypatc
     figures.write("bulk", ["single"])
     monkeypatch.setenv(figures.DIRECTORY_VARIABLE, str(tree / "build"))
     figures.write("imap", ["collected"])
-    assert [each.stem for each in figures.RESULTS.iterdir()] == ["bulk"]
+    assert not list(figures.RESULTS.iterdir())
+    assert {each.stem for each in (tree / "build/results").iterdir()} == {"imap", "bulk"}
     assert (tree / "build/imap.md").read_text() == "collected\n"
 
 
@@ -142,6 +143,16 @@ def test_a_changed_result_outdates_its_pages_and_plot(tree):
     path = tree / "bench/results/compare.md"
     path.write_text(path.read_text().replace("messages/s | ", "messages/s | 1"))
     assert [each.stem for each in pages.list_outdated()] == ["README", "figures", "comparison"]
+
+
+@pytest.mark.usefixtures("tree")
+def test_the_page_names_a_benchmark_without_a_result():
+    """The section of that benchmark and the list of sources both say so."""
+    shutil.copytree(RESULTS, figures.RESULTS, dirs_exist_ok=True)
+    (figures.RESULTS / "jmap.md").unlink(missing_ok=True)
+    page = pages.render_pages()[ROOT / "docs/figures.md"]
+    assert "The benchmark `jmap` has no published result yet." in page
+    assert "`jmap`" in page.partition("| not measured yet |")[2]
 
 
 @pytest.mark.slow
