@@ -10,6 +10,15 @@ An asynchronous interpreter would make every test a coroutine for the sake of a 
 Resolving `include` at compile time would make a compiled script depend on other scripts, and would
 force users to upload them in a fixed order. Includes are instead checked when a script is
 activated, and resolved again in every run.
+
+These alternatives were rejected:
+
+- No library fits: sifter3 rejects most scripts that mail server distributions ship, sievelib
+  evaluates nothing, and sieve-rs is licensed under the AGPL.
+- Running Pigeonhole's `sieve-test` would cost a process per delivery and require Dovecot.
+- Generating Python source would be somewhat faster, but a quoting mistake would let a user run code
+  in the gateway.
+- Python's `re` backtracks, so one `:regex` test could occupy a gateway for hours.
 """
 
 from mailraft.sieve.actions import (

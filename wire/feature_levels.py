@@ -20,6 +20,16 @@ A node handles unknown data from a newer release as follows:
 
 After a level is enabled, three checks keep an older release out of the cluster: the format marker
 in the node's data directory, the handshake with its peers, and its own check of the cluster map.
+
+These alternatives were rejected:
+
+- If features were enabled as soon as all nodes reported a new version, restarting the last node
+  would immediately make a downgrade impossible.
+- Storing the feature level in the log of each shard would take up to 4,096 commands to record what
+  one cluster map update records.
+- Checking the feature level in the state machine would make replicas diverge whenever they had
+  different versions of the cluster map.
+- A separate switch for each feature would create combinations of features that are never tested.
 """
 
 from __future__ import annotations

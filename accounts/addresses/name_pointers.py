@@ -1,5 +1,14 @@
 """Reads the name pointers, which lead from a folded name to its spellings
 (docs/design/gateway.md).
+
+These alternatives were rejected:
+
+- A cache in the gateway would hide a new alias, and would rarely hit at 40 messages per mailbox and
+  day.
+- With an index of spellings in each name's own shard, an unknown recipient would cost a read of
+  every shard.
+- Deleting a pointer would race with the creation of the same name in the other shard. Pointers
+  therefore keep the names of deleted accounts and aliases.
 """
 
 from __future__ import annotations

@@ -3,6 +3,17 @@
 An alias and its targets are in different shards. A writer therefore reads the owners of the targets
 again after its write, and a deletion or a rename searches the aliases again after its own. The
 operation that writes second sees the first write, and corrects the alias.
+
+Removing a target keeps the alias's time. If a deletion is killed before its second search, the
+remaining target is older than the deletion, so gateways never connect it to the next owner of the
+name. A writer that is killed between its write and its second read can leave the target of an
+account that was deleted just before that write.
+
+These alternatives were rejected:
+
+- A lock would not bind gRPC callers, and its killed holder would block the others.
+- Storing each target's incarnation would not fit targets that are external, or that do not exist
+  yet.
 """
 
 from __future__ import annotations

@@ -12,6 +12,16 @@ The budget keeps these rules:
   started and abandoned forever.
 
 Sizes are estimates, so each node also checks every step itself (node/runtime/copy_space.py).
+
+Replicas share their files, so a shard's size is estimated as its share of a node's live data. The
+estimate is too low if its mail compresses worse than that of the other shards.
+
+These alternatives were rejected:
+
+- Reservations in the meta group would outlive failed copies, and would not work until an upgrade is
+  finalized.
+- Exact sizes need a scan of all bodies, or a counter that every delivery updates.
+- Placement by free space alone would move replicas whenever a compaction changes it.
 """
 
 from __future__ import annotations

@@ -2,6 +2,9 @@
 
 The reply becomes a `vacation` action after all scripts have ended. Neither `stop` nor an error can
 therefore skip it, and it follows the same rules and is part of the same write as a script's reply.
+
+A generated script that includes the user's script would be deactivated or overwritten by
+ManageSieve clients, and would fail together with that script.
 """
 
 from __future__ import annotations

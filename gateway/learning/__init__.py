@@ -11,4 +11,12 @@ the verdicts on a message, and would retry 10,000 entries separately while rspam
 
 A lesson is stored before the move. Document changes in MoveMessages and CopyMessages would make the
 two atomic, but would enlarge two frequent commands only to avoid lessons that are correct anyway.
+
+These alternatives were rejected:
+
+- Training during the command, as Dovecot does, makes the user wait, and loses the lesson if rspamd
+  is down.
+- Learning from the mail that Sieve files into Junk would teach rspamd its own opinion.
+- Following the change feed would keep the work out of the IMAP command, but gateways would have to
+  share a stored cursor.
 """

@@ -26,6 +26,9 @@ These rules detect every running copy without false alarms:
   look like a copy. A cluster that is still running loses its protection.
 - A detaching shard keeps its claim until it has recalled every body, and then takes a new
   directory. Failure prevented: The original deletes a pack that the copy has yet to read.
+
+Recognizing a copy by its host name, addresses or paths would raise the alarm when nodes move, and
+would miss a cloned virtual machine.
 """
 
 from __future__ import annotations

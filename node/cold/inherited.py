@@ -22,6 +22,9 @@ These rules keep the packs safe across a split:
 
 The commit of a split changes no cold row, and all descendants of a shard keep its directory. The
 names of claims and fences contain slots too, and a name without slots concerns all descendants.
+
+With a new directory in the bucket for each side, one unreadable pack would keep all deleted mail of
+the old one, and an earlier copy of the cluster would not see the new claims.
 """
 
 from __future__ import annotations

@@ -2,6 +2,17 @@
 
 A component declares a BackgroundTask and implements one round of it. The loop, the pauses and the
 handling of errors exist only here. The rate of the work within a round is limited in throttle.py.
+
+Background work and the fetches of an export read bodies on other threads. That alone would not free
+the event loop, because the RocksDB binding releases the GIL for no read except a multi-get. A
+multi-get therefore loads the next bodies into a cache, in which the scan then finds them. Scans of
+metadata use readahead.
+
+Some reads remain on the event loop: metadata lookups, a client's read of one small body, the log
+entries for a follower that catches up, and the log during a forced recovery.
+
+A second process could read a checkpoint instead, but that would keep every deleted body of the
+node on the disk for the hours that a backup or a scrub takes.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""Determines the nodes that the cluster setting `leader_zones` prefers as leaders."""
+"""Determines the nodes that the cluster setting `leader_zones` prefers as leaders.
+
+An ordered list could not balance leaders over two near zones, and each further rank would delay an
+election. Forbidding other zones to lead would stop a shard whose only current replica is there.
+"""
 
 from __future__ import annotations
 

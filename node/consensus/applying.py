@@ -6,6 +6,10 @@ entries and applies them in batches, which takes less CPU time than applying eac
 also informs its leader, which then sends fewer messages that carry only the commit index.
 
 Safety does not depend on this module's timing: a read that needs an index waits for that index.
+
+Followers could batch between reads too, if routers sent the reads of a recently written account to
+the leader. That would not help callers without a router, and it would move read load to the
+leaders.
 """
 
 from __future__ import annotations

@@ -10,6 +10,10 @@ Forcing starts a new history of the group, because the lost voters may have had 
 survivor knows. The log therefore continues at a much higher index, so that an index never refers to
 two different entries. Code that compares log positions (backups, archives, blob ids) thereby also
 compares histories.
+
+Recovering several survivors at once was rejected, because it requires proof that the shorter logs
+are prefixes of the longest. Modifying the data directory of a stopped node offers no way to check
+that the shard has no leader.
 """
 
 from __future__ import annotations

@@ -44,6 +44,10 @@ An append at which a witness restarts its log carries the configuration at its p
 full replica that needs discarded entries waits for a snapshot from another full replica, which
 happens only after its disk was lost or while members change. The scrub verifies the log of a
 witness, and a damaged one is quarantined and rebuilt like any replica.
+
+A witness is never promoted in place. That would keep three voters throughout, but would have to
+install a snapshot beneath a log that is already acknowledged, and a replica's kind would depend on
+an uncommitted configuration.
 """
 
 from __future__ import annotations

@@ -6,6 +6,16 @@ this happens by itself on a quiet node. A pass does it in steps, each of which u
 the free space. Bodies come first, because their space may be needed to rewrite the other tables.
 
 All methods block on the disk and raise DiskError, so call them on a worker thread.
+
+On a small disk, a blob file takes at most 1 % of the disk and the write-ahead log a quarter of the
+free space, so that the reserve suffices for a step and for a restart.
+
+These alternatives were rejected:
+
+- Removing a body while its entry stays would break the entry's checksum and its replication.
+- Only the affected blob files would be cheaper to rewrite, but RocksDB collects them oldest first.
+- With a key for each message, only the keys would need erasure, but all stored mail would need a
+  new format.
 """
 
 from __future__ import annotations

@@ -23,6 +23,14 @@ If an acknowledgement on the peer port is overdue, the link switches back if gRP
 Otherwise the fault is not in the port, and it keeps the session. If a framed stream breaks or stays
 silent, consensus learns that the peer is down, and the link starts again with gRPC. A framed
 session is replaced after SESSION_AGE_S, so that the certificates are verified again.
+
+These alternatives for the peer port were rejected:
+
+- Sharing the gRPC port would need a proxy in front of gRPC, which owns its listening socket. Every
+  client call would pay for that.
+- Storing the port in the cluster map would need a feature level, and a command to change it.
+- A default port, such as the gRPC port plus one, could collide with another node on the same host.
+- Trying the peer port first would delay every reconnection behind a firewall that drops packets.
 """
 
 from __future__ import annotations

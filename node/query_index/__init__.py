@@ -9,6 +9,12 @@ of the account share. A list is a sorted array of row numbers. A long build runs
 which the account's other lists are served, and a call that would start too many large builds gets
 OVERLOADED. A table is validated like the search index (search_index/history.py), and is also built
 again after a new parser has parsed the account.
+
+The same table sorts for QueryMessages, SearchMessages and IMAP SORT. For an order by text, it keeps
+the distinct sort keys in order, and compares their ranks. The keys of subjects and senders are
+saved with the table of a large account, so a restart does not lose them. IMAP has other keys (RFC
+5256), which its first SORT reads. A gateway sorts fewer than 200 messages itself, and any number if
+a node is too old or overloaded.
 """
 
 import os

@@ -14,4 +14,13 @@
 - With a corrupt certificate, private key or CA file, the node refuses to start and names the file.
 - If a snapshot fails its checksums in transit, the leader sends it again.
 - Corruption of RocksDB's LOG file and of audit.jsonl is neither detected nor repaired.
+
+These alternatives were rejected:
+
+- If the controller placed a new replica, the repair of mail would depend on the meta group.
+- If only the shards in the corrupt file were discarded, the next compaction would fail on the rest
+  of that file.
+- RocksDB's own repair drops unreadable data without reporting which mail was lost.
+- Deleting the corrupt database at once is unsafe, because the peers could fail before the rebuild
+  is complete.
 """

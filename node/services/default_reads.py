@@ -3,6 +3,13 @@
 The node cannot tell which writes belong to such a caller's session, so the read must see all
 acknowledged writes, like a LEASE read. While the shard has no majority, it falls back to the local
 state and reports that.
+
+These alternatives were rejected:
+
+- With LEASE as the default, reads would fail while a majority is down. Existing clusters also store
+  SESSION in their settings, whether or not an operator chose it.
+- A router could remember the state of each account, but the next call may reach another router.
+- If a write waited until all followers had applied it, one slow replica would delay every write.
 """
 
 from __future__ import annotations

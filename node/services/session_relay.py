@@ -5,6 +5,16 @@ loses nothing, and they register again with a restarted one (docs/design/access.
 disappears without unregistering or being replaced is still reported for a while, so that an
 incomplete result differs from an empty one. Gateway ids are random and only operators can list
 them, so a compromised gateway cannot answer for another one.
+
+These alternatives were rejected:
+
+- A port on each gateway would need server certificates, firewall rules and a list of gateways.
+- Sessions in the store would cost two Raft writes per connection, and outlive a crashed gateway.
+- Commands in documents would have to be polled, and would put lists of sessions into the log and
+  the backups.
+- A single relay on a leader would forget a frozen gateway at the next election.
+- An attribute for the disabled state would be erased by any application that replaces the
+  attributes.
 """
 
 from __future__ import annotations

@@ -9,6 +9,9 @@ shuts down completes the calls that it has started and sends `closed`, so the cl
 remaining calls were not executed. If the stream breaks, all its calls fail with an unknown outcome,
 and are retried with the same request ids. After a call has had no response at its deadline, the
 tunnel gets no more calls, and is cancelled when none is waiting on it.
+
+A stream with its own handlers would need a second implementation of every access check. A plain TCP
+protocol would be cheaper still, but it would need another port and its own TLS and flow control.
 """
 
 from __future__ import annotations

@@ -2,6 +2,13 @@
 
 Each large message is uploaded to its account first, and the request then names the blob. A node
 identifies a request by the hashes of its messages, so a retry has its effect only once.
+
+These alternatives were rejected:
+
+- A log entry of 50 MiB would delay every other write of the node.
+- Buffering a large message in a temporary file would save memory, but routers store no mail on
+  disk.
+- If the server generated a missing request ID, a retry by gRPC would store the message twice.
 """
 
 from __future__ import annotations

@@ -21,4 +21,16 @@ These rules protect the records and the sessions (docs/design/access.md):
   becomes the admin.
 - A session's record is also encrypted under a secret that only the cookie holds. Failure prevented:
   A backup and the web key reveal the LDAP password with which a session is checked again.
+
+These alternatives were rejected:
+
+- Signed cookies or JWTs without a stored record could not be revoked, and sessions in memory would
+  be lost with their host.
+- A restricted service certificate for each domain admin could read the domain's mail and remove
+  quotas.
+- Carrying admin records through a rename or a restore would need the web key in those commands, and
+  a restore would bring back removed admins and used recovery codes.
+- WebAuthn needs JavaScript. Without any script, the Content Security Policy can forbid all of them.
+- With `SameSite=Strict`, a link from another site would appear to be logged out, and a one-time
+  link would lose its session in the redirect. CSRF tokens protect the forms instead.
 """

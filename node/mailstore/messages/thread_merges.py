@@ -7,6 +7,14 @@ whenever its survivor is replaced, so a path has fewer than 64 links.
 Linking takes a few rows, and happens at once. Moving is limited for each log entry, because one
 entry can merge many threads in many accounts, and maintenance steps move the remaining messages.
 Thread keys and expunged messages keep their old thread until they are used again.
+
+These alternatives were rejected:
+
+- Resolving the thread of each message when it is read would slow down every listing, and the change
+  log would not name the affected messages.
+- Giving the moved messages new IDs and UIDs would make clients download them again, and treat them
+  as new mail.
+- A maximum size for threads would make the result depend on the order of arrival.
 """
 
 from __future__ import annotations

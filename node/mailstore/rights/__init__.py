@@ -35,4 +35,16 @@ These rules keep a delegate within its rights:
   deleted private mailbox becomes shared.
 - A delegate cannot assign a role to a mailbox. Failure prevented: The owner's sent mail or drafts
   go to a shared mailbox.
+
+These alternatives were rejected:
+
+- Checks in the gateway would have to be repeated by every service, and would race with revocations.
+- Rights in documents would be rolled back by a restore, and rights in the mailbox record would take
+  deliveries off the native core.
+- Matching a restricted certificate against the principal alone would let its holder claim any
+  group, and so reach accounts outside its patterns.
+- Negative rights would make the omission of a group widen a principal's access.
+- Filtering the owner's threads for the grantee of one folder would reveal the hidden messages that
+  start or link them. Each set of readable mailboxes has its own query index instead.
+- A private Seen flag would need counters, searches and MODSEQs for each user.
 """

@@ -4,6 +4,9 @@ The account record counts the messages of a deleted mailbox until they are remov
 Readers on any replica get the usage without the messages that are only in deleted mailboxes. Those
 messages are counted by reading them in ranges, from the highest UID down. Removal starts at the
 lowest UID, and only another mailbox deletion can affect the counts, so each range is counted once.
+
+The delete command could carry the new usage, but counting the messages takes as long as deleting
+them, and any concurrent write would invalidate the count.
 """
 
 from __future__ import annotations
