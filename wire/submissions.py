@@ -12,11 +12,19 @@ PREFIX: Final = "$submissions/"
 LIMITS_DOCUMENT: Final = f"{PREFIX}limits"
 FLOOR_DOCUMENT: Final = f"{PREFIX}floor"
 SUBMIT_KIND: Final = "submit"  # Only gateways with a relay process these queue entries.
-LOCAL_SUBMIT_KIND: Final = "submit-local"  # A gateway without a relay has accepted these.
+LOCAL_SUBMIT_KIND: Final = "submit-local"  # These are delivered without a relay.
 QUEUE_PREFIXES: Final = (f"queue/{SUBMIT_KIND}/", f"queue/{LOCAL_SUBMIT_KIND}/")
 
 DEFAULT_RECIPIENTS_PER_HOUR: Final = 1_000
 DEFAULT_RECIPIENTS_PER_DAY: Final = 10_000
+
+# No other server can have this domain (RFC 6761 section 6.4).
+LOAD_TEST_DOMAIN: Final = "load-test.invalid"
+
+
+def is_load_test_account(account_id: str) -> bool:
+    """Return whether an account belongs to a load test, whose mail must not reach the relay."""
+    return account_id.endswith(f"@{LOAD_TEST_DOMAIN}")
 
 
 def is_submission_document(name: str) -> bool:

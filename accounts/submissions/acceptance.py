@@ -51,6 +51,7 @@ from mailraft.v1 import submission_pb2 as pb
 from mailraft.v1.compose_pb2 import MessageFields
 from mailraft.wire.request_ids import check_request_id
 from mailraft.wire.server.account_scope import ALL, AccountScope
+from mailraft.wire.submissions import is_load_test_account
 
 SCHEDULE_MAX_DAYS: Final = 366
 CONCURRENT_SENDS_MAX: Final = 32  # This limit applies to each account.
@@ -181,7 +182,7 @@ class Submitter:
             raise errors.SenderNotAllowedError("the sender's domain is suspended") from None
         if scope.is_limited:
             await rules.check_scope(access.account_id, record, scope)
-        if not self._has_relay:
+        if not self._uses_relay(access):
             record = await refuse_remote_recipients(self._client, self._resolver, record)
         if email is not None:
             return await self._queue_without_copy(access, request, record, message, email)
@@ -290,6 +291,9 @@ class Submitter:
 
         return await self._commit(access, record, message, write)
 
+    def _uses_relay(self, access: AccountAccess) -> bool:
+        return self._has_relay and not is_load_test_account(access.account_id)
+
     def _get_counter(self, access: AccountAccess) -> SendingCounter:
         key = (access.account_id, access.account.incarnation)
         return self._counters.setdefault(key, SendingCounter())
@@ -303,7 +307,7 @@ class Submitter:
     ) -> _T:
         """Write the record, the queue entry and the counts of a submission in one step."""
         counter = self._get_counter(access)
-        kind = SUBMIT_KIND if self._has_relay else LOCAL_SUBMIT_KIND
+        kind = SUBMIT_KIND if self._uses_relay(access) else LOCAL_SUBMIT_KIND
         ref = EntryRef(access.account_id, access.account.incarnation, kind, record.submission_id)
         changes: list[DocumentChange] = [records.build_put(record), records.build_index_put(record)]
         changes += await prepare_entry(access.store, ref, record, message)

@@ -52,6 +52,7 @@ COMMANDS = {
     "alarm": ("mailraft.cluster.cli.observe.status", "alarm", OPERATE),
     "doctor": ("mailraft.cluster.cli.operate.doctor", "doctor", OPERATE),
     "check": ("mailraft.cluster.cli.operate.check", "app", OPERATE),
+    "load-test": ("mailraft.cluster.cli.operate.load_test", "load_test", OPERATE),
     "index": ("mailraft.cluster.cli.operate.search_index", "app", OPERATE),
     "clock": ("mailraft.cluster.cli.operate.clock", "app", OPERATE),
     "cold": ("mailraft.cluster.cli.operate.cold_storage", "app", OPERATE),
@@ -75,6 +76,7 @@ EXTRAS = {
     "router": "cli,router",
     "gateway": "cli",
     "web": "web",
+    "load-test": "load-test",
 }
 
 

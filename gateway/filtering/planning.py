@@ -50,6 +50,7 @@ from mailraft.mime.encoded_words import encode_words
 from mailraft.sieve import MarkDuplicate, Notify, Redirect, Reject, Result, Store, Vacation
 from mailraft.sieve.errors import quote
 from mailraft.wire import limits
+from mailraft.wire.submissions import is_load_test_account
 
 A = TypeVar("A", Notify, Redirect, Reject, Vacation)
 T = TypeVar("T")
@@ -276,6 +277,8 @@ class Planner:
     def _find_sending_obstacle(self, *collections: str) -> str:
         if not self._outbox.has_relay:
             return NO_RELAY
+        if is_load_test_account(self._account.account_id):
+            return "the mail of a load test must not leave the cluster"
         return self._obstacles.find(QUEUE_COLLECTION, *collections)
 
     async def _plan_redirect(self, action: Redirect) -> None:

@@ -1,0 +1,1 @@
+"""The load test. Only the subpackage `runner` imports Locust and gevent."""
