@@ -116,7 +116,7 @@ def load_test(
     accounts: Annotated[
         int, typer.Option(min=1, max=1_000_000, help="Number of accounts for each process.")
     ] = _DEFAULTS.accounts,
-    deadline: Annotated[float, _duration("Deadline of each call.")] = _DEFAULTS.deadline_s,
+    timeout: Annotated[float, _duration("Deadline of each call.")] = _DEFAULTS.deadline_s,
     retry_time: Annotated[
         float, _duration("How long to retry a request after temporary errors.", minimum_s=0)
     ] = _DEFAULTS.retry_time_s,
@@ -212,7 +212,7 @@ def load_test(
             mix=plans.parse_mix(mix),
             accounts=accounts,
             rate=rate or 0,
-            deadline_s=deadline,
+            deadline_s=timeout,
             retry_time_s=retry_time,
             read_level=read_consistency,
             write_level=write_consistency,
@@ -263,6 +263,7 @@ def _check_options(context: typer.Context) -> None:
             "--clean-up needs the ID of a run",
             "use the 12 characters after `load-` in the names of its accounts",
         )
+    plans.parse_mix(values["mix"])
     plans.parse_read_level(values["read_consistency"])
     plans.parse_write_level(values["write_consistency"])
 
