@@ -278,6 +278,10 @@ long-links: $(VENV) ## check terms, LEASE reads and mail across three regions wi
 memory-budget: $(VENV) ## check the peak memory of each process under large deliveries and hostile JMAP requests
 	@$(PYTEST) tests/system/memory -s
 
+.PHONY: load-test
+load-test: $(VENV) ## run each mode of `mailraft load-test` from a wheel (needs chromium)
+	@$(PYTEST) tests/system/load_test
+
 .PHONY: grpc-soak
 grpc-soak: $(VENV) ## check the servers' memory and open files under cancelled and broken calls (MINUTES)
 	@PYTHONPATH=tests/support $(BIN)/python -m tests.system.grpc_soak.run --minutes $(MINUTES)

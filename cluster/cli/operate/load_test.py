@@ -84,9 +84,7 @@ def load_test(
     ] = 10,
     spawn_rate: Annotated[
         float | None,
-        typer.Option(
-            "--spawn-rate", "-r", min=0.001, help="Users to start per second. Default: all at once."
-        ),
+        typer.Option(min=0.001, help="Users to start per second. Default: all at once."),
     ] = None,
     run_time: Annotated[
         float | None,
