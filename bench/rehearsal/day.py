@@ -14,6 +14,7 @@ import asyncio
 import itertools
 import tempfile
 import time
+import traceback
 from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
@@ -403,6 +404,8 @@ async def rehearse(
             try:
                 await rehearsal.run()
             except (errors.MailraftError, ClusterError, TimeoutError) as error:
+                # A TimeoutError has no message that says which wait has expired.
+                log(traceback.format_exc())
                 rehearsal.violations.append(f"the rehearsal ended early: {error!r}")
             await rehearsal.verify()
     took_s = time.monotonic() - start_s
