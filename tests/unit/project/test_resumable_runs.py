@@ -65,7 +65,7 @@ def test_published_results_count_in_a_fresh_clone(tree):
     assert command.main(["--only", "sieve", "--partial"]) == 0
     published = (figures.RESULTS / "sieve.md").read_text()
     (tree / "docs").mkdir()
-    commit(tree / "docs/page.md", "text")
+    commit(tree / "docs/figures.md", "text")
     shutil.rmtree(tree / "build/figures")
     assert command.main(["--only", "sieve,imap", "--partial"]) == 0
     assert list_runs(tree) == ["sieve", "imap"]
