@@ -852,6 +852,7 @@ class NodeServer:
             command.do_chore.keep_modseq_floor = True
         if action == "update_account" and level >= feature_levels.WEB_SESSIONS:
             command.update_account.end_web_sessions = command.update_account.HasField("disabled")
+        command.record_marks = level >= feature_levels.JMAP
         if level >= feature_levels.EXPIRY:
             if action == "do_chore":
                 command.do_chore.keep_recoverable = True

@@ -143,6 +143,7 @@ THREAD_WRITES = 6
 # State tokens identify the rights of a delegate of single mailboxes, who can then list changes.
 SHARED_CHANGES = 6
 # One command changes keywords and mailboxes, lists are sorted by keyword, and changes name threads.
+# Reads can hide the messages that have the Deleted flag.
 JMAP = 6
 # The cluster settings can name the zones whose nodes lead.
 LEADER_ZONES = 6
@@ -304,6 +305,11 @@ GATED: Mapping[str, int] = MappingProxyType(
         "mailraft.internal.v1.Command.close_disabled_team": DISABLED_TEAMS,
         "mailraft.internal.v1.UpdateMemberships.add_keywords": JMAP,
         "mailraft.internal.v1.UpdateMemberships.remove_keywords": JMAP,
+        "mailraft.internal.v1.Command.record_marks": JMAP,
+        "mailraft.internal.v1.DeleteMailbox.ignore_deleted": JMAP,
+        "mailraft.internal.v1.ObjectChange.was_marked": JMAP,
+        "mailraft.internal.v1.ObjectChange.is_marked": JMAP,
+        "mailraft.internal.v1.ObjectChange.marked_thread": JMAP,
         "mailraft.internal.v1.UpdateAccount.freeze_ms": RENAMES,
         "mailraft.internal.v1.DeleteAccount.alias_target": RENAMES,
         "mailraft.internal.v1.AccountRecord.frozen_until_ms": RENAMES,

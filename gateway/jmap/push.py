@@ -41,7 +41,6 @@ _CAPABILITIES: Final = {
 }
 _OBJECT_TYPES: Final = {
     common_pb2.OBJECT_TYPE_MAILBOX: "Mailbox",
-    common_pb2.OBJECT_TYPE_THREAD: "Thread",
     common_pb2.OBJECT_TYPE_MESSAGE: "Email",
 }
 _DOCUMENT_TYPES: Final = {
@@ -231,6 +230,8 @@ async def _list_changed_types(account: JmapAccount, token: str) -> tuple[str, se
         since_state=token,
         types=[*_OBJECT_TYPES, common_pb2.OBJECT_TYPE_DOCUMENT],
         page_size=PAGE_SIZE_MAX,
+        include_threads=True,
+        hide_deleted=True,
     )
     response = None
     if token:
@@ -247,4 +248,7 @@ async def _list_changed_types(account: JmapAccount, token: str) -> tuple[str, se
             changed.add(_OBJECT_TYPES[changes.type])
         if changes.type == common_pb2.OBJECT_TYPE_MESSAGE and changes.created:
             changed.add("EmailDelivery")
+    # Requesting the type THREAD would keep a query index in memory for each idle client.
+    if any(each.old_thread_id != each.new_thread_id for each in response.message_threads):
+        changed.add("Thread")
     return response.new_state, changed

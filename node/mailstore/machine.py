@@ -154,6 +154,7 @@ def _run_command(txn: Transaction, index: int, command: command_pb2.Command) -> 
         step,
         cause=derive_cause(command),
         merge_threads=command.merge_threads,
+        record_marks=command.record_marks,
     )
     try:
         reply = _handle(context, command)

@@ -269,3 +269,4 @@ class CommandContext(NamedTuple):
     delegate: Delegate | None = None  # The rights to which the command is limited.
     cause: int = 0  # The mailraft.v1.ChangeCause with which the feed records the changes.
     merge_threads: bool = False  # A message that refers to several threads merges them.
+    record_marks: bool = False  # The change record tells which messages are marked.

@@ -94,6 +94,9 @@ class AccountIndex:
         """Return a thread and those into which it was merged in turn. The last one is current."""
         return thread_ids.follow_merges(account.view, account.prefix, thread)
 
+    def restrict(self, records: Sequence[record_pb2.MessageRecord]) -> None:
+        """Remove from the records of indexed messages whatever this index hides."""
+
     def open_list(self, account: PinnedAccount, definition: ListDefinition) -> Steps[ResultList]:
         """Return a list, which starts over if a thread in its filter has been merged."""
         resolved = thread_ids.resolve_filter(

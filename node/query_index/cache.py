@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter, OrderedDict
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator
 from contextlib import asynccontextmanager, contextmanager
+from functools import partial
 
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 from prometheus_client.registry import Collector
@@ -17,6 +18,7 @@ from mailraft.node.query_index.partial_index import PartialIndex
 from mailraft.node.query_index.result_list import ListDefinition
 from mailraft.node.query_index.steps import Steps, run_in_thread, wait_for
 from mailraft.node.query_index.table_files import TableFiles
+from mailraft.node.query_index.unmarked_index import UnmarkedIndex
 from mailraft.node.replica.shard import Replica
 from mailraft.node.search_index import history
 from mailraft.wire import errors
@@ -31,8 +33,8 @@ _MESSAGE_BYTES = 64
 _LOADED_ROWS_PER_RECORD = 100
 _BUILD_MEMORY = process_budget.get_pool("query_builds", 8 * MIB)
 
-# The key prefix of an account and, for a PartialIndex, its mailboxes.
-_IndexKey = bytes | tuple[bytes, frozenset[int]]
+# The key prefix of an account, alone or with the mailboxes or the class of a restricted index.
+_IndexKey = bytes | tuple[bytes, frozenset[int] | type[UnmarkedIndex]]
 
 
 class QueryCache(Collector):
@@ -92,16 +94,23 @@ class QueryCache(Collector):
         messages: int,
         definition: ListDefinition | None = None,
         mailboxes: frozenset[int] | None = None,
+        *,
+        hides_deleted: bool = False,
     ) -> Iterator[AccountIndex]:
         """Protect the index of an account with so many messages, and one list, from eviction.
 
-        With `mailboxes`, the index has only their messages. Raises OVERLOADED if the index or the
-        list would have to be built while too many others are.
+        With `mailboxes`, the index has only their messages, and `hides_deleted` does not apply.
+        Raises OVERLOADED if the index or the list would have to be built while too many others are.
         """
-        key: _IndexKey = prefix if mailboxes is None else (prefix, mailboxes)
-        index = self._indexes.get(key)
-        if index is None:
-            index = AccountIndex() if mailboxes is None else PartialIndex(mailboxes)
+        key: _IndexKey = prefix
+        create: Callable[[], AccountIndex] = AccountIndex
+        if mailboxes is not None:
+            key = (prefix, mailboxes)
+            create = partial(PartialIndex, mailboxes)
+        elif hides_deleted:
+            key = (prefix, UnmarkedIndex)
+            create = UnmarkedIndex
+        index = self._indexes.get(key) or create()
         is_new_list = definition is not None and not (
             definition in index.lists or definition in index.users
         )

@@ -16,12 +16,12 @@ import numpy as np
 
 from mailraft.internal.v1 import record_pb2
 from mailraft.node.engine import keys
-from mailraft.node.mailstore.queries import changes
+from mailraft.node.mailstore.queries import changes, marked_messages
 from mailraft.node.mailstore.rights.visible_changes import VisibleChanges
 from mailraft.node.query_index import table_filter
 from mailraft.node.query_index.arrays import Column, Rows
 from mailraft.node.query_index.partial_index import PartialIndex, list_thread_keys
-from mailraft.node.query_index.result_list import ResultList
+from mailraft.node.query_index.result_list import ListDefinition, ResultList
 from mailraft.node.query_index.steps import Steps
 from mailraft.node.query_index.threads import find_live_members, find_trash
 from mailraft.node.search_index.history import PinnedAccount
@@ -55,7 +55,6 @@ def read_changed_messages(
     should_pause: Callable[[], bool],
 ) -> Steps[ChangedMessages]:
     """Read the changes after the MODSEQ `since` from a pinned view, or raise STATE_TOO_OLD."""
-    mailbox = results.definition.mailbox
     view, prefix, last = account.view, account.prefix, account.record.modseq
     # Deleting a mailbox that a delegate can read changes its rights, which ends its lists anyway.
     if account.record.doomed_mailboxes and since < last and visible is None:
@@ -63,21 +62,19 @@ def read_changed_messages(
         raise changes.state_too_old_error(
             "a deleted mailbox is still being emptied; call QueryMessages instead"
         )
-    departures = view.scan(
-        keys.vanished_record(prefix, mailbox, since + 1),
-        keys.vanished_record(prefix, mailbox, last + 1),
-    )
-    found, scanned = ChangedMessages(not mailbox or next(departures, None) is not None), 0
+    found = ChangedMessages(_may_have_departures(account, since, results.definition))
+    scanned = 0
     needs_keys = results.definition.collapse or _filters_by_thread(results)
     mailboxes = set()
-    for modseq, record in changes.scan_records(view, prefix, changes.ChangePosition(since), last):
-        scanned += len(record.changes)
+    for modseq, row in changes.scan_records(view, prefix, changes.ChangePosition(since), last):
+        scanned += len(row.changes)
         if scanned > SCANNED_CHANGES_MAX:
             raise changes.state_too_old_error(
                 "the account has changed too much since that state; call QueryMessages instead"
             )
-        shown = record.changes if visible is None else visible.translate(modseq, record)
-        for stored, each in zip(record.changes, shown, strict=True):
+        logged = _list_logged(row, results.definition)
+        shown = logged if visible is None else visible.translate(modseq, row)
+        for stored, each in zip(logged, shown, strict=True):
             if each is None:
                 continue
             if each.object == record_pb2.OBJECT_KIND_MAILBOX:
@@ -125,6 +122,8 @@ def list_former_threads(
     rows = table.find_rows(numbers)
     threads = dict(zip(table["number"][rows].tolist(), table["thread"][rows].tolist(), strict=True))
     threads.update(changed.former_threads)
+    if not threads.keys() >= set(numbers.tolist()):  # One was marked before feature level 6.
+        raise changes.state_too_old_error("that state is too old; call QueryMessages instead")
     return [threads[each] for each in numbers.tolist()]
 
 
@@ -178,14 +177,38 @@ def _filters_by_thread(results: ResultList) -> bool:
     return results.depends_on_threads or "thread_id" in conditions
 
 
+def _may_have_departures(account: PinnedAccount, since: int, definition: ListDefinition) -> bool:
+    mailbox = definition.mailbox
+    if not mailbox:
+        return True
+    if definition.hides_deleted and _read_mailbox(account, mailbox).deleted_messages:
+        return True  # The Deleted flag leaves no record of a vanished UID.
+    start = keys.vanished_record(account.prefix, mailbox, since + 1)
+    end = keys.vanished_record(account.prefix, mailbox, account.record.modseq + 1)
+    return next(account.view.scan(start, end), None) is not None
+
+
+def _list_logged(
+    record: record_pb2.ChangeRecord, definition: ListDefinition
+) -> list[record_pb2.ObjectChange]:
+    if definition.hides_deleted:
+        return list(filter(None, map(marked_messages.translate_change, record.changes)))
+    return record.changes[:]
+
+
+def _read_mailbox(account: PinnedAccount, number: int) -> record_pb2.MailboxRecord:
+    """Return the record of a mailbox, which is empty if the mailbox does not exist."""
+    stored = account.view.get(keys.mailbox_record(account.prefix, number))
+    return record_pb2.MailboxRecord.FromString(stored or b"")
+
+
 def _find_trash_candidates(
     account: PinnedAccount, since: int, mailboxes: set[int], visible: VisibleChanges | None
 ) -> set[int]:
     """Return those of the changed mailboxes that may have gained or lost the role TRASH."""
     candidates = set()
     for number in mailboxes:
-        stored = account.view.get(keys.mailbox_record(account.prefix, number))
-        record = record_pb2.MailboxRecord.FromString(stored or b"")
+        record = _read_mailbox(account, number)
         if record.object_modseq > since and record.role != common_pb2.MAILBOX_ROLE_INBOX:
             candidates.add(number)
     trash = find_trash(account)

@@ -32,6 +32,7 @@ class ListDefinition(NamedTuple):
     sort: tuple[SortKey, ...]
     collapse: bool
     sort_keywords: tuple[str, ...] = ()  # There is one for each sort key that tests a keyword.
+    hides_deleted: bool = False  # The list belongs to an UnmarkedIndex.
 
 
 class ResultList:

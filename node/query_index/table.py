@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Sequence
+from itertools import compress
 from typing import NamedTuple
 
 import numpy as np
@@ -52,7 +53,7 @@ class MessageLabel(NamedTuple):
         return rules.SEEN not in self.keywords and "$draft" not in self.keywords
 
     def leave(self, mailboxes: Collection[int]) -> MessageLabel:
-        """Return the label that the messages have after the deletion of some mailboxes."""
+        """Return the label that the messages have after leaving some mailboxes."""
         pairs = zip(self.mailboxes, self.deleted, strict=True)
         kept = {number: deleted for number, deleted in pairs if number not in mailboxes}
         if not kept:
@@ -210,14 +211,11 @@ class QueryTable:
 
     def remove_mailboxes(self, mailboxes: frozenset[int]) -> Rows:
         """Remove all messages from some mailboxes, and return their rows."""
-        everything = np.arange(len(self))
-        is_kept = self.map_labels(everything, lambda each: mailboxes.isdisjoint(each.mailboxes))
-        rows = everything[~is_kept]
-        self["label"][rows] = self.map_labels(
-            rows, lambda each: self._intern(each.leave(mailboxes)), np.uint32
-        )
-        self["uids"][rows] = 0
-        return rows
+        return self._remove_memberships(lambda each: mailboxes.intersection(each.mailboxes))
+
+    def remove_deleted(self) -> None:
+        """Remove each message from the mailboxes in which it has the Deleted flag."""
+        self._remove_memberships(lambda each: set(compress(each.mailboxes, each.deleted)))
 
     def compact(self, messages: int) -> None:
         """Drop the unused rows and labels if they outnumber the `messages` of the account."""
@@ -234,6 +232,15 @@ class QueryTable:
         table._drop_unused_labels()
         table.texts = self._copy_live_texts()
         return table
+
+    def _remove_memberships(self, select: Callable[[MessageLabel], Collection[int]]) -> Rows:
+        everything = np.arange(len(self))
+        rows: Rows = everything[self.map_labels(everything, lambda each: bool(select(each)))]
+        self["label"][rows] = self.map_labels(
+            rows, lambda each: self._intern(each.leave(select(each))), np.uint32
+        )
+        self["uids"][rows] = 0
+        return rows
 
     def _update_rows(self, rows: Rows, entries: Column) -> None:
         if (self["thread"][rows] != entries["thread"]).any():

@@ -135,6 +135,17 @@ def collect_keywords(table: QueryTable, threads: Column) -> dict[int, ThreadKeyw
     return found
 
 
+def group_live_members(table: QueryTable, threads: Sequence[int]) -> dict[int, Rows]:
+    """Return the rows of each thread in ascending order, without expunged messages."""
+    rows = find_live_members(table, threads)
+    rows = rows[np.argsort(table["thread"][rows], kind="stable")]
+    column = table["thread"][rows]
+    wanted = np.asarray(threads, np.int64)
+    starts = np.searchsorted(column, wanted).tolist()
+    ends = np.searchsorted(column, wanted, "right").tolist()
+    return {each: rows[start:end] for each, start, end in zip(threads, starts, ends, strict=True)}
+
+
 def find_live_members(table: QueryTable, threads: Sequence[int] | Column) -> Rows:
     """Return the rows of some threads in ascending order, without expunged messages."""
     rows = table.find_members(threads)

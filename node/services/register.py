@@ -80,6 +80,7 @@ def create_services(
             "MessageService",
             append,
             changes,
+            changes.ChangeListHandler(runner),
             delivery,
             expunge,
             derived,

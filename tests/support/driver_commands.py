@@ -21,6 +21,7 @@ def build_proposal(call: d.Call, now_ms: int, validity: Validity) -> Proposal:
         time_ms=now_ms, request_id=call.request, fingerprint=_fingerprint(call)
     )
     command.merge_threads = isinstance(call, d.Deliver | d.Append | d.Undelete)
+    command.record_marks = True
     compressed_bodies: list[bytes] = []
     match call:
         case d.CreateAccount():

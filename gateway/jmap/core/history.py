@@ -102,6 +102,7 @@ class TypeHistory:
             types=[self.object_type],
             page_size=page_size,
             include_threads=self.object_type == common_pb2.OBJECT_TYPE_THREAD,
+            hide_deleted=True,
         )
         # Only an owner may follow documents. The prefix limits what the user learns of them.
         response: change_pb2.ListChangesResponse

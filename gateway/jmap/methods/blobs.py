@@ -25,6 +25,7 @@ from mailraft.gateway.jmap.core.call import MethodCall
 from mailraft.gateway.jmap.core.errors import record_refusal
 from mailraft.gateway.jmap.core.values import JsonObject
 from mailraft.gateway.jmap.message.parsing import extract_part
+from mailraft.gateway.jmap.methods.email_ids import list_mailbox_ids
 from mailraft.v1 import blob_pb2, message_service_pb2
 
 _EMPTY_ID: Final = "Bempty"  # The store has no empty blobs.
@@ -59,6 +60,8 @@ class JmapBlob:
             if match["message"]:
                 request = message_service_pb2.GetMessageRequest(message_id=match["message"])
                 message = (await account.read(request)).message
+                if not list_mailbox_ids(message):
+                    raise _not_found()
                 return cls(account, message.blob_id, message.size_bytes, message.id, part_ids)
             probe = blob_pb2.GetBlobRequest(blob_id=match["upload"], length_bytes=1)
             stored = await account.read(probe)

@@ -36,6 +36,14 @@ def list_message_ids(email_ids: Sequence[str]) -> list[str]:
     return list(dict.fromkeys(each[1] for each in matches if each))
 
 
+def list_mailbox_ids(message: message_pb2.Message) -> list[str]:
+    """Return the mailboxes in which a message lacks the Deleted flag (RFC 8621 section 4.1.1).
+
+    A message without such a mailbox does not exist in JMAP.
+    """
+    return [each.mailbox_id for each in message.memberships if not each.deleted]
+
+
 async def read_messages(
     account: JmapAccount,
     email_ids: Sequence[str],
@@ -49,7 +57,8 @@ async def read_messages(
         request.messages.ids.ids.extend(batch)
         async for page in account.read_pages(request):
             state = state or page.state
-            found.update({get_email_id(each): each for each in page.messages})
+            visible = filter(list_mailbox_ids, page.messages)
+            found.update({get_email_id(each): each for each in visible})
     return state, {each: found[each] for each in email_ids if each in found}
 
 

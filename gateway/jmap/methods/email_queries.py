@@ -119,6 +119,7 @@ async def list_all(
     request = query_pb2.QueryMessagesRequest(
         query=query, limit=maximum, anchor_offset=1, ids_only=True
     )
+    request.query.hide_deleted = True
     state = ""
     ids: list[str] = []
     while True:
@@ -159,6 +160,7 @@ async def get_snippets(call: MethodCall) -> JsonObject:
 
 
 async def _read_list(account: JmapAccount, request: Any) -> Any:
+    request.query.hide_deleted = True
     try:
         return await account.read(request)
     except errors.MessageNotFoundError:

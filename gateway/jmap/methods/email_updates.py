@@ -25,10 +25,13 @@ class EmailUpdate(NamedTuple):
     removed_keywords: frozenset[str]
     added_mailboxes: frozenset[str]
     removed_mailboxes: frozenset[str]
-    undeleted_mailboxes: frozenset[str] = frozenset()
+    # The message is already in these added mailboxes, where the Deleted flag hides it.
+    unmarked_mailboxes: frozenset[str]
 
     @classmethod
-    def compute(cls, call: MethodCall, current: JsonObject, patch: JsonObject) -> EmailUpdate:
+    def compute(
+        cls, call: MethodCall, message: Message, current: JsonObject, patch: JsonObject
+    ) -> EmailUpdate:
         """Return the effect of a patch on an Email. Raises SetError."""
         normalized = {_normalize_path(call, path): value for path, value in patch.items()}
         changes = apply_patch(current, normalized)
@@ -38,24 +41,14 @@ class EmailUpdate(NamedTuple):
         keywords = parse_keywords(patched)
         old_mailboxes = frozenset(current["mailboxIds"])
         mailboxes = parse_mailbox_ids(call, patched) if "mailboxIds" in changes else old_mailboxes
+        marked = {each.mailbox_id for each in message.memberships if each.deleted}
         return cls(
             keywords - old_keywords,
             old_keywords - keywords,
             mailboxes - old_mailboxes,
             old_mailboxes - mailboxes,
+            mailboxes & marked,
         )
-
-    def protect_from_expunge(self, message: Message) -> EmailUpdate:
-        """Return an update that also clears the Deleted flags if no other membership would remain.
-
-        A JMAP client cannot see these flags, and the next EXPUNGE would destroy the moved Email.
-        """
-        if self.added_mailboxes or not self.removed_mailboxes:
-            return self
-        kept = [e for e in message.memberships if e.mailbox_id not in self.removed_mailboxes]
-        if not all(each.deleted for each in kept):
-            return self
-        return self._replace(undeleted_mailboxes=frozenset(each.mailbox_id for each in kept))
 
     def build_request(
         self, messages: Sequence[Message]
@@ -69,7 +62,7 @@ class EmailUpdate(NamedTuple):
             unchanged_since=max(each.modseq for each in messages),
         )
         request.messages.ids.ids.extend(each.id for each in messages)
-        for mailbox_id in sorted(self.undeleted_mailboxes):
+        for mailbox_id in sorted(self.unmarked_mailboxes):
             request.deleted.add(mailbox_id=mailbox_id, deleted=False)
         return request
 

@@ -204,8 +204,7 @@ class WritableEmailType(EmailType, WritableType):
                 if others:
                     _, emails = await self.read([email_id], others[: limits.PROPERTIES_MAX])
                     current |= emails[0] if emails else {}
-                update = EmailUpdate.compute(self.call, current, patch)
-                update = update.protect_from_expunge(found[email_id])
+                update = EmailUpdate.compute(self.call, found[email_id], current, patch)
                 groups[update].append(found[email_id])
         return groups
 

@@ -30,7 +30,12 @@ from mailraft.gateway.jmap.message.parsing import (
     parse_email,
 )
 from mailraft.gateway.jmap.methods.blobs import JmapBlob, reserve_message
-from mailraft.gateway.jmap.methods.email_ids import format_email_id, get_email_id, read_messages
+from mailraft.gateway.jmap.methods.email_ids import (
+    format_email_id,
+    get_email_id,
+    list_mailbox_ids,
+    read_messages,
+)
 from mailraft.gateway.jmap.methods.email_queries import list_all
 from mailraft.v1 import change_pb2, common_pb2, message_pb2, query_pb2
 from mailraft.v1.message_pb2 import Message
@@ -50,7 +55,7 @@ _METADATA: Final[Mapping[str, Callable[[Message], Any]]] = {
     "id": get_email_id,
     "blobId": lambda message: message.id,
     "threadId": lambda message: message.thread_id,
-    "mailboxIds": lambda message: {each.mailbox_id: True for each in message.memberships},
+    "mailboxIds": lambda message: dict.fromkeys(list_mailbox_ids(message), True),
     "keywords": lambda message: dict.fromkeys(message.keywords, True),
     "size": lambda message: message.size_bytes,
     "receivedAt": lambda message: format_utc_date(message.internal_time_ms),
@@ -125,6 +130,7 @@ class EmailType(LoggedType):
             types=[common_pb2.OBJECT_TYPE_MESSAGE],
             page_size=page_size,
             include_threads=True,
+            hide_deleted=True,
         )
         response = await self.account.read(request)
         page = ChangedIds(response.new_state, response.more)

@@ -92,7 +92,9 @@ class WritableMailboxType(MailboxType, SinglyWrittenType):
         if current["role"] == "inbox":
             raise SetError("forbidden", "the inbox cannot be destroyed")
         await self.writes.write(
-            mailbox_pb2.DeleteMailboxRequest(mailbox_id=current["id"], force=self._removes_emails)
+            mailbox_pb2.DeleteMailboxRequest(
+                mailbox_id=current["id"], force=self._removes_emails, ignore_deleted=True
+            )
         )
 
     def _parse(self, given: JsonMembers) -> mailbox_pb2.Mailbox:

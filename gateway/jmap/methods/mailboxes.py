@@ -16,7 +16,7 @@ from mailraft.gateway.jmap.core.history import PAGES_MAX, ChangedIds, TypeHistor
 from mailraft.gateway.jmap.core.queries import ListedType, ObjectTest, unsupported_condition
 from mailraft.gateway.jmap.core.reading import LoggedType
 from mailraft.gateway.jmap.core.values import JsonMembers, JsonObject, hash_json
-from mailraft.gateway.jmap.methods.email_ids import read_messages
+from mailraft.gateway.jmap.methods.email_ids import list_mailbox_ids, read_messages
 from mailraft.gateway.jmap.methods.threads import ThreadType
 from mailraft.mime.collation import collation_key
 from mailraft.v1 import change_pb2, common_pb2, mailbox_pb2
@@ -66,8 +66,9 @@ class MailboxType(LoggedType, ListedType):
         self, ids: Sequence[str] | None, properties: Sequence[str]
     ) -> tuple[str, list[JsonObject]]:
         history = await self.open_history()
+        needs_index = not set(_COUNTS[1:]).isdisjoint(properties)
         request = mailbox_pb2.ListMailboxesRequest(
-            page_size=PAGE_SIZE_MAX, thread_counts=not set(_COUNTS[1:]).isdisjoint(properties)
+            page_size=PAGE_SIZE_MAX, thread_counts=needs_index, hide_deleted=needs_index
         )
         token = ""
         mailboxes: list[JsonObject] = []
@@ -91,7 +92,7 @@ class MailboxType(LoggedType, ListedType):
             "role": _ROLE_NAMES.get(mailbox.role),
             "sortOrder": mailbox.sort_order,
             "isSubscribed": is_subscribed,
-            "totalEmails": mailbox.total_messages,
+            "totalEmails": mailbox.total_messages - mailbox.deleted_messages,
             "unreadEmails": unread_messages,
             "totalThreads": mailbox.total_threads,
             "unreadThreads": mailbox.unread_threads,
@@ -155,6 +156,7 @@ class MailboxType(LoggedType, ListedType):
             types=[common_pb2.OBJECT_TYPE_MAILBOX],
             page_size=page_size,
             include_threads=include_threads,
+            hide_deleted=True,
         )
         if include_threads:
             request.types.extend((common_pb2.OBJECT_TYPE_MESSAGE, common_pb2.OBJECT_TYPE_THREAD))
@@ -201,7 +203,7 @@ class MailboxType(LoggedType, ListedType):
         if len(email_ids) > PAGE_SIZE_MAX:
             return await self._list_nonempty()
         _, messages = await read_messages(self.account, email_ids)
-        return {each.mailbox_id for message in messages.values() for each in message.memberships}
+        return {each for message in messages.values() for each in list_mailbox_ids(message)}
 
 
 def get_shared_path(mailbox: mailbox_pb2.Mailbox) -> str:

@@ -41,7 +41,9 @@ class ThreadType(LoggedType):
         while pending:
             batch = pending.pop()
             try:
-                request = message_service_pb2.BatchGetThreadsRequest(thread_ids=batch)
+                request = message_service_pb2.BatchGetThreadsRequest(
+                    thread_ids=batch, hide_deleted=True
+                )
                 page = await self.account.read(request)
             except errors.LimitReachedError:
                 if len(batch) == 1:

@@ -12,6 +12,7 @@ from mailraft.node.mailstore.errors import MailstoreError, mailbox_not_found_err
 from mailraft.node.mailstore.feed_objects import describe_objects
 from mailraft.node.mailstore.maintenance import task_queue
 from mailraft.node.mailstore.queries.deleted_mailboxes import find_clearing_mailboxes
+from mailraft.node.mailstore.queries.marked_messages import is_marked
 from mailraft.node.mailstore.transaction import CommandContext
 from mailraft.v1 import error_pb2
 from mailraft.wire.slots import compute_slot
@@ -57,6 +58,7 @@ class AccountChange:
     __slots__ = (
         "_changes",
         "_deleted_mailboxes",
+        "_previous_marks",
         "_previous_threads",
         "_removals",
         "context",
@@ -87,6 +89,7 @@ class AccountChange:
         self._changes: dict[_Object, _Change] = {}
         # The thread that each message had before the command, if a merge has moved it.
         self._previous_threads: dict[int, int] = {}
+        self._previous_marks: dict[int, bool] = {}
         self._removals: dict[int, list[int]] = {}
         self.former_roles: dict[int, int] = {}  # The roles of the mailboxes that are being cleared.
 
@@ -165,6 +168,10 @@ class AccountChange:
         """Stamp a message that was edited in place with the new MODSEQ and record the update."""
         message.modseq = self.modseq
         self.record_updated(_MESSAGE, message.message)
+
+    def remember_mark(self, message: record_pb2.MessageRecord) -> None:
+        """Remember whether a message is marked. Call this before changing its memberships."""
+        self._previous_marks.setdefault(message.message, is_marked(message))
 
     def record_removal(self, message: int, mailbox: int) -> None:
         """Record for the feed that a message has left a mailbox."""
@@ -271,6 +278,8 @@ class AccountChange:
                     entry.number = key
                     if thread and change_kind == _UPDATED:
                         entry.previous_thread = self._previous_threads[key]
+                    if kind == _MESSAGE and self.context.record_marks:
+                        self._fill_marks(entry)
             self.txn.put(keys.change(self.prefix, self.modseq), change)
             objects = describe_objects(
                 self.txn, self.prefix, change, self._removals, self.former_roles
@@ -281,6 +290,20 @@ class AccountChange:
                 self.record.trim_due_ms = due_ms
                 task_queue.enqueue(self.txn, due_ms, task_queue.TRIM_CHANGES, self.prefix)
         return to_account_state(self.record)
+
+    def _fill_marks(self, entry: record_pb2.ObjectChange) -> None:
+        if entry.change == _DESTROYED:
+            entry.was_marked = self._previous_marks[entry.number]
+            return
+        key = keys.message_record(self.prefix, entry.number)
+        message = self.txn.read(key, record_pb2.MessageRecord)
+        assert message is not None, f"changed message {entry.number} is missing"
+        entry.is_marked = is_marked(message)
+        if entry.change == _UPDATED:
+            # A merge of threads updates a message without changing its memberships.
+            entry.was_marked = self._previous_marks.get(entry.number, entry.is_marked)
+            if entry.was_marked != entry.is_marked:
+                entry.marked_thread = message.thread
 
 
 class _AccountCommand(Protocol):

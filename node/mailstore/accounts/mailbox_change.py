@@ -204,7 +204,8 @@ def delete(context: CommandContext, command: command_pb2.DeleteMailbox) -> comma
         raise MailstoreError(
             error_pb2.ERROR_REASON_MAILBOX_HAS_CHILDREN, "the mailbox has child mailboxes"
         )
-    if mailbox.total_messages and not command.force:
+    ignored_messages = mailbox.deleted_messages if command.ignore_deleted else 0
+    if mailbox.total_messages > ignored_messages and not command.force:
         raise MailstoreError(
             error_pb2.ERROR_REASON_MAILBOX_NOT_EMPTY, "the mailbox still contains messages"
         )
@@ -257,6 +258,7 @@ def _remove_message(account: AccountChange, mailbox: int, number: int) -> None:
     key = keys.message_record(account.prefix, number)
     message = account.txn.edit(key, record_pb2.MessageRecord)
     assert message is not None, f"the UID index refers to missing message {number}"
+    account.remember_mark(message)
     snapshot = record_pb2.MessageRecord()
     snapshot.CopyFrom(message)
     membership = memberships.find(message, mailbox)

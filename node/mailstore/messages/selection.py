@@ -11,6 +11,7 @@ from mailraft.node.mailstore.accounts.account_change import AccountChange
 from mailraft.node.mailstore.errors import bad_field_error, limit_reached_error
 from mailraft.node.mailstore.messages import memberships
 from mailraft.node.mailstore.queries import queries
+from mailraft.node.mailstore.queries.marked_messages import is_marked
 
 
 @dataclass(frozen=True, slots=True)
@@ -87,12 +88,16 @@ def edit(account: AccountChange, number: int) -> record_pb2.MessageRecord:
     key = keys.message_record(account.prefix, number)
     message = account.txn.edit(key, record_pb2.MessageRecord)
     assert message is not None, f"selected message {number} is missing"
+    account.remember_mark(message)
     if account.deleted_mailboxes:
         for membership in [
             each for each in message.memberships if each.mailbox in account.deleted_mailboxes
         ]:
             memberships.drop_index(account, message, membership)
             message.memberships.remove(membership)
+            if account.context.record_marks and is_marked(message):
+                # The task that clears the mailbox will no longer find and report this message.
+                account.record_updated(record_pb2.OBJECT_KIND_MESSAGE, number)
     return message
 
 

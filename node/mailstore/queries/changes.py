@@ -8,8 +8,9 @@ the offset in the record is part of the state.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from typing import NamedTuple, TypeAlias, TypeVar
 
 from mailraft.internal.v1 import record_pb2
@@ -17,7 +18,7 @@ from mailraft.node.common.interfaces import View
 from mailraft.node.engine import keys
 from mailraft.node.mailstore.accounts.account_change import account_key_prefix
 from mailraft.node.mailstore.errors import MailstoreError
-from mailraft.node.mailstore.queries import queries
+from mailraft.node.mailstore.queries import marked_messages, queries, thread_ids
 from mailraft.v1 import error_pb2
 
 ObjectKind: TypeAlias = record_pb2.ObjectKind.ValueType
@@ -30,6 +31,8 @@ ObjectKey: TypeAlias = int | str
 ChangeTranslator: TypeAlias = Callable[
     [int, record_pb2.ChangeRecord], Sequence[record_pb2.ObjectChange | None]
 ]
+# Given a thread, this returns the numbers of its current messages.
+MemberLister: TypeAlias = Callable[[int], Iterable[int]]
 _MESSAGE = record_pb2.OBJECT_KIND_MESSAGE
 _MAILBOX = record_pb2.OBJECT_KIND_MAILBOX
 _CREATED = record_pb2.CHANGE_KIND_CREATED
@@ -107,11 +110,24 @@ class _NetChange:
         self.exists = change != _DESTROYED
 
 
-class _ChangePage:
-    """Collects changes until the page contains the requested number of object ids."""
+class ChangeCollector:
+    """Collects the changes after a position until a page has the requested number of object ids."""
 
-    def __init__(self, kinds: Collection[ObjectKind] | None, count: int, scanned_max: int) -> None:
-        self._scanned_max = scanned_max
+    def __init__(
+        self,
+        view: View,
+        account_id: str,
+        since: ChangePosition,
+        kinds: Collection[ObjectKind] | None,
+        count: int,
+    ) -> None:
+        self._view = view
+        self._account_id = account_id
+        self._prefix = account_key_prefix(account_id)
+        self._since = since
+        self._position = since
+        self._is_full = False
+        self._scanned_max = SCANNED_CHANGES_MAX
         self._includes_threads = kinds is None or THREAD in kinds
         self._kinds, self._count = kinds, count
         self._net_changes: dict[tuple[ObjectKind, ObjectKey], _NetChange] = {}
@@ -120,7 +136,44 @@ class _ChangePage:
         self.threads: dict[int, dict[int, _NetChange]] = {}
         self.logged_threads: dict[int, tuple[int, int]] = {}
 
-    def try_add(self, change: record_pb2.ObjectChange | None) -> bool:
+    def scan(self, translate: ChangeTranslator | None, *, hides_deleted: bool = False) -> None:
+        """Read the changes of the page. Raises STATE_TOO_OLD if the history was trimmed."""
+        since = self._since
+        last = queries.get_account(self._view, self._account_id).modseq
+        if translate is not None:
+            self._scanned_max = TRANSLATED_CHANGES_MAX
+        for modseq, row in scan_records(self._view, self._prefix, since, last):
+            begin = since.position if modseq == since.modseq + 1 else 0
+            visible = row.changes if translate is None else translate(modseq, row)
+            for index in range(begin, len(visible)):
+                change = visible[index]
+                if hides_deleted and change is not None:
+                    change = marked_messages.translate_change(change)
+                if not self._try_add(change):
+                    self._position = ChangePosition(modseq - 1, index)
+                    self._is_full = True
+                    return
+            self._position = ChangePosition(modseq)
+
+    def finish(
+        self, list_members: MemberLister | None = None, *, lists_transient_threads: bool = False
+    ) -> AccountChanges:
+        """Return the scanned page. By default, the members of `threads` are the stored ones."""
+        by_kind = self._group_by_kind()
+        mailboxes = by_kind.get(_MAILBOX)
+        if mailboxes is not None and mailboxes.updated:
+            mailboxes.only_counts = _have_only_counts_changed(
+                self._view, self._prefix, mailboxes.updated, self._since
+            )
+        if list_members is None:
+            list_members = partial(thread_ids.scan_member_numbers, self._view, self._prefix)
+        by_kind[THREAD] = self._list_changed_threads(
+            list_members, lists_transient=lists_transient_threads
+        )
+        listed = {kind: each for kind, each in by_kind.items() if each.has_changes}
+        return AccountChanges(listed, self._position, self._is_full, self.logged_threads)
+
+    def _try_add(self, change: record_pb2.ObjectChange | None) -> bool:
         """Add a change to the page and return True, or return False if the page is full."""
         if change is None:
             self._scanned += 1
@@ -145,14 +198,14 @@ class _ChangePage:
             _merge_change(self.threads.setdefault(thread, {}), change.number, kind)
         return True
 
-    def group_by_kind(self) -> dict[ObjectKind, ChangedObjects]:
+    def _group_by_kind(self) -> dict[ObjectKind, ChangedObjects]:
         by_kind: dict[ObjectKind, ChangedObjects] = {}
         for (kind, key), net_change in self._net_changes.items():
             _classify(by_kind.setdefault(kind, ChangedObjects()), key, net_change)
         return by_kind
 
-    def list_changed_threads(
-        self, view: View, prefix: bytes, *, is_last_page: bool, lists_transient: bool
+    def _list_changed_threads(
+        self, list_members: MemberLister, *, lists_transient: bool
     ) -> ChangedObjects:
         """Return the threads that this page's message changes created, updated or destroyed.
 
@@ -164,17 +217,17 @@ class _ChangePage:
         changed = ChangedObjects()
         for thread, net_changes in self.threads.items():
             net_change = _NetChange(record_pb2.CHANGE_KIND_UPDATED)
-            net_change.exists = _has_member(view, prefix, thread, ())
+            net_change.exists = any(True for _ in list_members(thread))
             is_destroyed = lists_transient and not net_change.exists
             if not is_destroyed and not any(each.existed for each in net_changes.values()):
                 # The thread existed before if it has a message that was not added within this page.
                 first = net_changes.get(thread)  # A thread has the number of its first message.
                 started_in_page = first is not None and not first.existed
-                net_change.existed = (
-                    _has_member(view, prefix, thread, net_changes)
-                    if is_last_page
-                    else not started_in_page
-                )
+                if self._is_full:
+                    net_change.existed = not started_in_page
+                else:
+                    members = list_members(thread)
+                    net_change.existed = any(each not in net_changes for each in members)
             _classify(changed, thread, net_change)
         return changed
 
@@ -207,24 +260,12 @@ def _classify(changed: ChangedObjects, key: ObjectKey, net_change: _NetChange) -
         changed.destroyed.append(key)
 
 
-def _has_member(view: View, prefix: bytes, thread: int, excluded: Collection[int]) -> bool:
-    """Return whether a thread contains any message whose number is not in `excluded`."""
-    start = keys.thread_member(prefix, thread)
-    for key, _ in view.scan(start, keys.thread_member(prefix, thread + 1)):
-        if keys.parse_message_number(key) not in excluded:
-            return True
-    return False
-
-
 def list_changes(
     view: View,
     account_id: str,
     since: ChangePosition,
     kinds: Collection[ObjectKind] | None,
     count: int,
-    translate: ChangeTranslator | None = None,
-    *,
-    lists_transient_threads: bool = False,
 ) -> AccountChanges:
     """Return a page of up to `count` ids of objects that changed after the position `since`.
 
@@ -233,30 +274,9 @@ def list_changes(
     and then destroyed, as destroyed; destroyed and then undeleted, as updated. Raises STATE_TOO_OLD
     if the history was trimmed.
     """
-    prefix, record = account_key_prefix(account_id), queries.get_account(view, account_id)
-    scanned_max = SCANNED_CHANGES_MAX if translate is None else TRANSLATED_CHANGES_MAX
-    page = _ChangePage(kinds, count, scanned_max)
-    position, full = since, False
-    for modseq, row in scan_records(view, prefix, since, record.modseq):
-        begin = since.position if modseq == since.modseq + 1 else 0
-        visible = row.changes if translate is None else translate(modseq, row)
-        for index in range(begin, len(visible)):
-            if not page.try_add(visible[index]):
-                position, full = ChangePosition(modseq - 1, index), True
-                break
-        if full:
-            break
-        position = ChangePosition(modseq)
-    by_kind = page.group_by_kind()
-    mailboxes = by_kind.get(_MAILBOX)
-    if mailboxes is not None and mailboxes.updated:
-        mailboxes.only_counts = _have_only_counts_changed(view, prefix, mailboxes.updated, since)
-    if page.threads:
-        by_kind[THREAD] = page.list_changed_threads(
-            view, prefix, is_last_page=not full, lists_transient=lists_transient_threads
-        )
-    listed = {kind: each for kind, each in by_kind.items() if each.has_changes}
-    return AccountChanges(listed, position, full, page.logged_threads)
+    collector = ChangeCollector(view, account_id, since, kinds, count)
+    collector.scan(None)
+    return collector.finish()
 
 
 def list_message_threads(

@@ -92,6 +92,7 @@ async def DeleteMailbox(
         account_id=request.account_id,
         mailbox=validate.parse_mailbox_id(request.mailbox_id),
         force=request.force,
+        ignore_deleted=request.ignore_deleted,
     )
     action = command_pb2.DeleteMailbox()
     action.CopyFrom(requested)

@@ -43,13 +43,17 @@ class MailboxReadHandler:
     async def ListMailboxes(
         self, request: pb.ListMailboxesRequest, call: HandlerCall
     ) -> pb.ListMailboxesResponse:
-        return await self._read(request, _list_mailboxes, call)
+        if request.hide_deleted and not request.thread_counts:
+            raise validate.bad_field_error("hide_deleted", "requires thread_counts")
+        return await self._read(request, _list_mailboxes, call, hides_deleted=request.hide_deleted)
 
     async def _read(
         self,
         request: _Request,
         respond: Callable[[_Request, AccountReadView, ThreadCounts | None], _Response],
         call: HandlerCall,
+        *,
+        hides_deleted: bool = False,
     ) -> _Response:
         """Call `respond` with an account and, unless they are omitted, its thread counts."""
 
@@ -65,7 +69,9 @@ class MailboxReadHandler:
         if not _shows_threads(request, snapshot):
             return respond(request, snapshot, None)
         if request.thread_counts:
-            return await runner.read_table(account_id, snapshot, count_and_respond, call)
+            return await runner.read_table(
+                account_id, snapshot, count_and_respond, call, hides_deleted=hides_deleted
+            )
         # Older clients cannot decline the counts, so their calls must not queue up behind builds.
         if request.HasField("thread_counts") or (
             runner.cache.is_building and account_key_prefix(account_id) not in runner.cache

@@ -118,7 +118,15 @@ def _define_list(view: View, request: _Request) -> ListDefinition:
         for each in query.sort
         if each.property in KEYWORD_SORTS
     )
-    return ListDefinition(mailbox, named, serialized, tuple(sort), query.collapse_threads, keywords)
+    return ListDefinition(
+        mailbox,
+        named,
+        serialized,
+        tuple(sort),
+        query.collapse_threads,
+        keywords,
+        query.hide_deleted,
+    )
 
 
 def _find_mailbox(view: View, request: _Request) -> record_pb2.MailboxRecord | None:

@@ -29,7 +29,6 @@ from mailraft.node.query_index import table_filter, threads
 from mailraft.node.query_index.account_index import AccountIndex, read_stored_records
 from mailraft.node.query_index.arrays import Rows
 from mailraft.node.query_index.cache import QueryCache
-from mailraft.node.query_index.partial_index import PartialIndex
 from mailraft.node.query_index.result_list import ListDefinition, ResultList
 from mailraft.node.query_index.steps import Steps, wait_for
 from mailraft.node.search_index.history import PinnedAccount
@@ -41,7 +40,7 @@ from mailraft.node.services.reading.text_matcher import TextMatcher
 from mailraft.node.services.rights.read_rules import MESSAGE_CONDITIONS
 from mailraft.node.services.time_slicing import PinnableView, ReadScheduler
 from mailraft.v1.search_pb2 import MessageFilter
-from mailraft.wire import errors
+from mailraft.wire import errors, feature_levels
 from mailraft.wire.deadlines import RESUME_AT_KEY
 
 # A turn decides at most this many rows from their records, and ends after this time.
@@ -73,8 +72,7 @@ class QueryTurn:
         decoded = (decode_visible_message(each, cleared) for each in stored)
         records = [each for each in decoded if each is not None]
         assert len(records) == len(numbers), "the query index lists a missing message"
-        if isinstance(self.index, PartialIndex):
-            self.index.restrict(records)
+        self.index.restrict(records)
         return records
 
 
@@ -116,6 +114,7 @@ class QueryRunner:
             call,
             definition,
             is_self_contained=snapshot.delegate is not None and _is_self_contained(definition),
+            hides_deleted=definition.hides_deleted,
             until_s=until_s,
         )
 
@@ -128,6 +127,7 @@ class QueryRunner:
         definition: ListDefinition | None = None,
         *,
         is_self_contained: bool = False,
+        hides_deleted: bool = False,
         until_s: float = math.inf,
     ) -> _Result:
         """Call `read` in each turn in which the table is up to date, until it returns a result.
@@ -139,13 +139,17 @@ class QueryRunner:
             is_current = yield from self.cache.update(turn.index, turn.account, turn.should_pause)
             return (yield from read(turn)) if is_current else None
 
+        if hides_deleted:
+            feature_levels.require(feature_levels.JMAP, call.node.cluster.feature_level)
         prefix, messages = account_key_prefix(account_id), snapshot.account.used_messages
         mailboxes = _list_readable(snapshot)
         if is_self_contained:
             mailboxes = None  # The account's own index is faster to load, because it has a file.
         has_progressed = False
         try:
-            with self.cache.use(prefix, messages, definition, mailboxes) as index:
+            with self.cache.use(
+                prefix, messages, definition, mailboxes, hides_deleted=hides_deleted
+            ) as index:
                 async with asyncio.timeout(call.deadline_s - call.node.now_s()):
                     while True:
                         async with self.cache.lock(index):

@@ -10,6 +10,7 @@ from mailraft.node.common.interfaces import View
 from mailraft.node.mailstore.accounts.account_change import account_key_prefix
 from mailraft.node.mailstore.queries import queries, thread_ids, threads
 from mailraft.node.query_index.steps import Steps
+from mailraft.node.query_index.threads import group_live_members
 from mailraft.node.services import read_levels, validate
 from mailraft.node.services.base import HandlerCall
 from mailraft.node.services.reading import thread_members
@@ -39,9 +40,12 @@ class ThreadHandler:
         if not 1 <= len(request.thread_ids) <= THREADS_MAX:
             raise validate.bad_field_error("thread_ids", f"must contain 1 to {THREADS_MAX} ids")
         snapshot = await read_levels.read_account(request.account_id, request.read_options, call)
-        if snapshot.delegate is not None and not snapshot.delegate.reads_everything:
+        is_partial = snapshot.delegate is not None and not snapshot.delegate.reads_everything
+        if is_partial or request.hide_deleted:
             read = partial(_read_from_index, request)
-            return await self._runner.read_table(request.account_id, snapshot, read, call)
+            return await self._runner.read_table(
+                request.account_id, snapshot, read, call, hides_deleted=request.hide_deleted
+            )
         response = pb.BatchGetThreadsResponse(state=snapshot.state, served=snapshot.served)
         with closing(PinnableView(snapshot.replica.view)) as view:
             await self._scheduler.run(self._read(request, view, response), view, call)
@@ -68,15 +72,19 @@ class ThreadHandler:
 def _read_from_index(
     request: pb.BatchGetThreadsRequest, turn: QueryTurn
 ) -> Steps[pb.BatchGetThreadsResponse]:
-    """Return the threads of a delegate of single mailboxes, which only its query index has."""
+    """Return the threads from the caller's query index, which lacks the hidden messages."""
     table = turn.index.table
     response = pb.BatchGetThreadsResponse(state=turn.snapshot.state, served=turn.snapshot.served)
+    numbers = []
     for thread_id in request.thread_ids:
         if turn.should_pause():
             yield None
-        number = thread_members.resolve(turn, thread_id)
-        rows = yield from thread_members.find(turn, number)
-        rows = thread_members.sort_by_time(table, rows[-threads.MESSAGES_MAX :])
+        numbers.append(thread_members.resolve(turn, thread_id))
+    members = yield from turn.index.compute(partial(group_live_members, table, numbers))
+    for thread_id, number in zip(request.thread_ids, numbers, strict=True):
+        if turn.should_pause():
+            yield None
+        rows = thread_members.sort_by_time(table, members[number][-threads.MESSAGES_MAX :])
         _add_thread(response, thread_id, number, table["number"][rows].tolist())
     return response
 

@@ -107,6 +107,7 @@ def _check_query(
     else:
         _check_any_mailbox(scope, request)
     _check_filter(scope, request.query.filter, allowed)
+    _check_hide_deleted(scope, request.query)
 
 
 def _check_query_page(scope: ReadScope, request: Any) -> None:
@@ -152,8 +153,19 @@ def _check_any_mailbox(scope: ReadScope, _request: Any) -> None:
         raise rights_missing_error('the principal has the right "r" in no mailbox of the account')
 
 
+def _check_hide_deleted(scope: ReadScope, request: Any) -> None:
+    if request.hide_deleted:  # Whether a message is hidden depends on all of its mailboxes.
+        _check_whole_account(scope, request)
+
+
+def _check_threads(scope: ReadScope, request: Any) -> None:
+    _check_any_mailbox(scope, request)
+    _check_hide_deleted(scope, request)
+
+
 def _check_changes(scope: ReadScope, request: Any) -> None:
     _check_any_mailbox(scope, request)
+    _check_hide_deleted(scope, request)
     if {common_pb2.OBJECT_TYPE_ACCOUNT, common_pb2.OBJECT_TYPE_THREAD} & set(request.types):
         _check_whole_account(scope, request)
     if request.include_threads:
@@ -165,7 +177,7 @@ def _check_changes(scope: ReadScope, request: Any) -> None:
 RULES: Mapping[str, Callable[[ReadScope, Any], None]] = {
     "GetAccount": lambda scope, _: scope.delegate.require(WHOLE_ACCOUNT, rights.ADMINISTER),
     "GetMailbox": lambda scope, request: scope.require_named(request, 0),
-    "ListMailboxes": lambda *_: None,  # The handler lists only the mailboxes with the right l.
+    "ListMailboxes": _check_hide_deleted,  # The handler lists only mailboxes with the right l.
     "GetMessage": _check_message,
     "GetStructure": _check_message,
     "GetDisplayMessage": _check_message,
@@ -182,7 +194,7 @@ RULES: Mapping[str, Callable[[ReadScope, Any], None]] = {
     "QueryMessages": _check_query_page,
     "ListQueryChanges": _check_query_changes,
     "SortUids": lambda scope, request: scope.require_id(request.mailbox_id),
-    "BatchGetThreads": _check_any_mailbox,
+    "BatchGetThreads": _check_threads,
     "GetDisplayThread": _check_any_mailbox,
     "ListChanges": _check_changes,
     "GetDocuments": lambda scope, request: scope.delegate.require_documents(request.names),

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
+from functools import partial
 from typing import Any, TypeAlias
 
 from mailraft.internal.v1 import record_pb2
@@ -10,12 +11,16 @@ from mailraft.node.mailstore import uid_sets
 from mailraft.node.mailstore.accounts.account_change import account_key_prefix
 from mailraft.node.mailstore.queries import changes, changes_mailbox
 from mailraft.node.mailstore.rights.visible_changes import VisibleChanges
+from mailraft.node.query_index.arrays import Column
+from mailraft.node.query_index.steps import Steps
+from mailraft.node.query_index.threads import group_live_members
 from mailraft.node.services import read_levels, validate
 from mailraft.node.services.base import HandlerCall
+from mailraft.node.services.reading.query_runner import QueryRunner, QueryTurn
 from mailraft.node.services.rights import states
 from mailraft.v1 import change_pb2 as pb
 from mailraft.v1 import common_pb2
-from mailraft.wire import rights, tokens
+from mailraft.wire import feature_levels, rights, tokens
 
 ApiObjectType: TypeAlias = common_pb2.ObjectType.ValueType
 
@@ -31,29 +36,70 @@ _DEFAULT_KINDS = frozenset(TYPES_BY_KIND) - {record_pb2.OBJECT_KIND_DOCUMENT}
 _KINDS_BY_TYPE = {object_type: kind for kind, object_type in TYPES_BY_KIND.items()}
 
 
-async def ListChanges(request: pb.ListChangesRequest, call: HandlerCall) -> pb.ListChangesResponse:
-    """Return a page of the objects that changed in an account since `since_state`.
+class ChangeListHandler:
+    def __init__(self, runner: QueryRunner) -> None:
+        self._runner = runner
 
-    If one command changed more objects than fit in a page, `new_state` points into that command.
-    """
-    validate.check_account_id(request.account_id)
-    since = validate.parse_state(request.since_state, "since_state")
-    kinds = parse_kinds(request.types, "types")
-    options = request.read_options
-    snapshot = await read_levels.read_account(
-        request.account_id, options, call, min_state=with_min_state(options, since).min_state
-    )
-    states.check_same_rights(request.since_state, snapshot.delegate, call)
-    visible = open_visible_changes(snapshot, request.account_id)
-    page = changes.list_changes(
-        snapshot.view,
-        request.account_id,
-        to_position(since),
-        kinds,
-        validate.resolve_page_size(request.page_size),
-        None if visible is None else visible.translate_for_paging,
-        lists_transient_threads=request.include_threads,
-    )
+    async def ListChanges(
+        self, request: pb.ListChangesRequest, call: HandlerCall
+    ) -> pb.ListChangesResponse:
+        """Return a page of the objects that changed in an account since `since_state`.
+
+        If a command changed more objects than fit in a page, `new_state` points into that command.
+        """
+        account_id = request.account_id
+        validate.check_account_id(account_id)
+        since = validate.parse_state(request.since_state, "since_state")
+        kinds = parse_kinds(request.types, "types")
+        page_size = validate.resolve_page_size(request.page_size)
+        if request.hide_deleted:
+            feature_levels.require(feature_levels.JMAP, call.node.cluster.feature_level)
+
+        def scan(snapshot: read_levels.AccountReadView) -> changes.ChangeCollector:
+            visible = open_visible_changes(snapshot, account_id)
+            translate = None if visible is None else visible.translate_for_paging
+            collector = changes.ChangeCollector(
+                snapshot.view, account_id, to_position(since), kinds, page_size
+            )
+            collector.scan(translate, hides_deleted=request.hide_deleted)
+            return collector
+
+        def read_with_index(turn: QueryTurn) -> Steps[pb.ListChangesResponse]:
+            collector = scan(turn.snapshot)
+            list_members = partial(_list_members, turn, list(collector.threads))
+            members = yield from turn.index.compute(list_members)
+            page = collector.finish(
+                members.__getitem__, lists_transient_threads=request.include_threads
+            )
+            return _format_page(request, since, page, turn.snapshot, call)
+
+        options = request.read_options
+        snapshot = await read_levels.read_account(
+            account_id, options, call, min_state=with_min_state(options, since).min_state
+        )
+        states.check_same_rights(request.since_state, snapshot.delegate, call)
+        if request.hide_deleted and changes.THREAD in kinds:
+            # Without the index, the call would read every marked message of the changed threads.
+            return await self._runner.read_table(
+                account_id, snapshot, read_with_index, call, hides_deleted=True
+            )
+        page = scan(snapshot).finish(lists_transient_threads=request.include_threads)
+        return _format_page(request, since, page, snapshot, call)
+
+
+def _list_members(turn: QueryTurn, threads: list[int]) -> dict[int, Column]:
+    table = turn.index.table
+    members = group_live_members(table, threads)
+    return {thread: table["number"][rows] for thread, rows in members.items()}
+
+
+def _format_page(
+    request: pb.ListChangesRequest,
+    since: tokens.StateToken,
+    page: changes.AccountChanges,
+    snapshot: read_levels.AccountReadView,
+    call: HandlerCall,
+) -> pb.ListChangesResponse:
     formatters = _make_id_formatters(request.account_id)
     response = pb.ListChangesResponse(
         state=snapshot.state,

@@ -26,51 +26,51 @@ from mailraft.v1 import common_pb2 as mailraft_dot_v1_dot_common__pb2
 from mailraft.v1 import error_pb2 as mailraft_dot_v1_dot_error__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x18mailraft/v1/change.proto\x12\x0bmailraft.v1\x1a\x18mailraft/v1/common.proto\x1a\x17mailraft/v1/error.proto\"\xc1\x01\n\x12ListChangesRequest\x12\x12\n\naccount_id\x18\x01 \x01(\t\x12.\n\x0cread_options\x18\x02 \x01(\x0b\x32\x18.mailraft.v1.ReadOptions\x12\x13\n\x0bsince_state\x18\x03 \x01(\t\x12&\n\x05types\x18\x04 \x03(\x0e\x32\x17.mailraft.v1.ObjectType\x12\x11\n\tpage_size\x18\x05 \x01(\r\x12\x17\n\x0finclude_threads\x18\x06 \x01(\x08\"\xcd\x01\n\x13ListChangesResponse\x12\r\n\x05state\x18\x01 \x01(\t\x12#\n\x06served\x18\x02 \x01(\x0b\x32\x13.mailraft.v1.Served\x12+\n\x07\x63hanges\x18\x03 \x03(\x0b\x32\x1a.mailraft.v1.ObjectChanges\x12\x11\n\tnew_state\x18\x04 \x01(\t\x12\x0c\n\x04more\x18\x05 \x01(\x08\x12\x34\n\x0fmessage_threads\x18\x06 \x03(\x0b\x32\x1b.mailraft.v1.MessageThreads\"R\n\x0eMessageThreads\x12\x12\n\nmessage_id\x18\x01 \x01(\t\x12\x15\n\rold_thread_id\x18\x02 \x01(\t\x12\x15\n\rnew_thread_id\x18\x03 \x01(\t\"\x80\x01\n\rObjectChanges\x12%\n\x04type\x18\x01 \x01(\x0e\x32\x17.mailraft.v1.ObjectType\x12\x0f\n\x07\x63reated\x18\x02 \x03(\t\x12\x0f\n\x07updated\x18\x03 \x03(\t\x12\x11\n\tdestroyed\x18\x04 \x03(\t\x12\x13\n\x0bonly_counts\x18\x05 \x01(\x08\"\xc8\x01\n\x19ListMailboxChangesRequest\x12\x12\n\naccount_id\x18\x01 \x01(\t\x12.\n\x0cread_options\x18\x02 \x01(\x0b\x32\x18.mailraft.v1.ReadOptions\x12\x12\n\nmailbox_id\x18\x03 \x01(\t\x12\x14\n\x0cuid_validity\x18\x04 \x01(\r\x12\x14\n\x0csince_modseq\x18\x05 \x01(\x04\x12\x14\n\x0cknown_ranges\x18\x06 \x03(\r\x12\x11\n\tpage_size\x18\x07 \x01(\r\"\xf5\x01\n\x1aListMailboxChangesResponse\x12\r\n\x05state\x18\x01 \x01(\t\x12#\n\x06served\x18\x02 \x01(\x0b\x32\x13.mailraft.v1.Served\x12+\n\x07\x63hanged\x18\x03 \x03(\x0b\x32\x1a.mailraft.v1.MailboxChange\x12\x17\n\x0fvanished_ranges\x18\x04 \x03(\r\x12\x12\n\nnew_modseq\x18\x05 \x01(\x04\x12\x0c\n\x04more\x18\x06 \x01(\x08\x12\x16\n\x0ehighest_modseq\x18\x07 \x01(\x04\x12\x10\n\x08uid_next\x18\x08 \x01(\r\x12\x11\n\tmy_rights\x18\t \x01(\t\"c\n\rMailboxChange\x12\x0b\n\x03uid\x18\x01 \x01(\r\x12\x12\n\nmessage_id\x18\x02 \x01(\t\x12\x0e\n\x06modseq\x18\x03 \x01(\x04\x12\x10\n\x08keywords\x18\x04 \x03(\t\x12\x0f\n\x07\x64\x65leted\x18\x05 \x01(\x08\"\x94\x01\n\x0cWatchRequest\x12\x12\n\naccount_id\x18\x01 \x01(\t\x12\x30\n\tsubscribe\x18\x02 \x01(\x0b\x32\x1b.mailraft.v1.WatchSubscribeH\x00\x12\x34\n\x0bunsubscribe\x18\x03 \x01(\x0b\x32\x1d.mailraft.v1.WatchUnsubscribeH\x00\x42\x08\n\x06\x61\x63tion\"x\n\x0eWatchSubscribe\x12\x13\n\x0bsince_state\x18\x01 \x01(\t\x12&\n\x05types\x18\x02 \x03(\x0e\x32\x17.mailraft.v1.ObjectType\x12)\n\tprincipal\x18\x03 \x01(\x0b\x32\x16.mailraft.v1.Principal\"\x12\n\x10WatchUnsubscribe\"\xb0\x01\n\rWatchResponse\x12\x12\n\naccount_id\x18\x01 \x01(\t\x12*\n\x06\x63hange\x18\x02 \x01(\x0b\x32\x18.mailraft.v1.WatchChangeH\x00\x12\x30\n\theartbeat\x18\x03 \x01(\x0b\x32\x1b.mailraft.v1.WatchHeartbeatH\x00\x12$\n\x03\x65nd\x18\x04 \x01(\x0b\x32\x15.mailraft.v1.WatchEndH\x00\x42\x07\n\x05\x65vent\"\x87\x01\n\x0bWatchChange\x12\r\n\x05state\x18\x01 \x01(\t\x12\x12\n\nsubscribed\x18\x02 \x01(\x08\x12&\n\x05types\x18\x03 \x03(\x0e\x32\x17.mailraft.v1.ObjectType\x12-\n\tmailboxes\x18\x04 \x03(\x0b\x32\x1a.mailraft.v1.MailboxModseq\";\n\rMailboxModseq\x12\x12\n\nmailbox_id\x18\x01 \x01(\t\x12\x16\n\x0ehighest_modseq\x18\x02 \x01(\x04\"!\n\x0eWatchHeartbeat\x12\x0f\n\x07time_ms\x18\x01 \x01(\x03\"S\n\x08WatchEnd\x12\x0c\n\x04\x63ode\x18\x01 \x01(\x05\x12(\n\x06reason\x18\x02 \x01(\x0e\x32\x18.mailraft.v1.ErrorReason\x12\x0f\n\x07message\x18\x03 \x01(\t\"}\n\x11WatchShardRequest\x12\r\n\x05shard\x18\x01 \x01(\r\x12.\n\x0cread_options\x18\x02 \x01(\x0b\x32\x18.mailraft.v1.ReadOptions\x12\x0e\n\x06\x63ursor\x18\x03 \x01(\t\x12\x19\n\x11include_documents\x18\x04 \x01(\x08\"O\n\x12WatchShardResponse\x12\x0e\n\x06\x63ursor\x18\x01 \x01(\t\x12)\n\x07\x63hanges\x18\x02 \x03(\x0b\x32\x18.mailraft.v1.ShardChange\"\x8a\x01\n\x0bShardChange\x12\x12\n\naccount_id\x18\x01 \x01(\t\x12%\n\x04type\x18\x02 \x01(\x0e\x32\x17.mailraft.v1.ObjectType\x12\n\n\x02id\x18\x03 \x01(\t\x12%\n\x04kind\x18\x04 \x01(\x0e\x32\x17.mailraft.v1.ChangeKind\x12\r\n\x05state\x18\x05 \x01(\t*v\n\nChangeKind\x12\x1b\n\x17\x43HANGE_KIND_UNSPECIFIED\x10\x00\x12\x17\n\x13\x43HANGE_KIND_CREATED\x10\x01\x12\x17\n\x13\x43HANGE_KIND_UPDATED\x10\x02\x12\x19\n\x15\x43HANGE_KIND_DESTROYED\x10\x03*\xcb\x03\n\x0b\x43hangeCause\x12\x1c\n\x18\x43HANGE_CAUSE_UNSPECIFIED\x10\x00\x12\x1a\n\x16\x43HANGE_CAUSE_DELIVERED\x10\x01\x12\x19\n\x15\x43HANGE_CAUSE_APPENDED\x10\x02\x12\x1c\n\x18\x43HANGE_CAUSE_DRAFT_SAVED\x10\x03\x12\x15\n\x11\x43HANGE_CAUSE_SENT\x10\x04\x12\x19\n\x15\x43HANGE_CAUSE_IMPORTED\x10\x05\x12\x18\n\x14\x43HANGE_CAUSE_RENAMED\x10\x06\x12\x19\n\x15\x43HANGE_CAUSE_RESTORED\x10\x07\x12\x17\n\x13\x43HANGE_CAUSE_COPIED\x10\x08\x12\x16\n\x12\x43HANGE_CAUSE_MOVED\x10\t\x12\x1a\n\x16\x43HANGE_CAUSE_UNDELETED\x10\n\x12\x1e\n\x1a\x43HANGE_CAUSE_FLAGS_CHANGED\x10\x0b\x12\x19\n\x15\x43HANGE_CAUSE_EXPUNGED\x10\x0c\x12\x18\n\x14\x43HANGE_CAUSE_EXPIRED\x10\r\x12 \n\x1c\x43HANGE_CAUSE_MAILBOX_DELETED\x10\x0e\x12\x1e\n\x1a\x43HANGE_CAUSE_THREAD_MERGED\x10\x0f\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x18mailraft/v1/change.proto\x12\x0bmailraft.v1\x1a\x18mailraft/v1/common.proto\x1a\x17mailraft/v1/error.proto\"\xd7\x01\n\x12ListChangesRequest\x12\x12\n\naccount_id\x18\x01 \x01(\t\x12.\n\x0cread_options\x18\x02 \x01(\x0b\x32\x18.mailraft.v1.ReadOptions\x12\x13\n\x0bsince_state\x18\x03 \x01(\t\x12&\n\x05types\x18\x04 \x03(\x0e\x32\x17.mailraft.v1.ObjectType\x12\x11\n\tpage_size\x18\x05 \x01(\r\x12\x17\n\x0finclude_threads\x18\x06 \x01(\x08\x12\x14\n\x0chide_deleted\x18\x07 \x01(\x08\"\xcd\x01\n\x13ListChangesResponse\x12\r\n\x05state\x18\x01 \x01(\t\x12#\n\x06served\x18\x02 \x01(\x0b\x32\x13.mailraft.v1.Served\x12+\n\x07\x63hanges\x18\x03 \x03(\x0b\x32\x1a.mailraft.v1.ObjectChanges\x12\x11\n\tnew_state\x18\x04 \x01(\t\x12\x0c\n\x04more\x18\x05 \x01(\x08\x12\x34\n\x0fmessage_threads\x18\x06 \x03(\x0b\x32\x1b.mailraft.v1.MessageThreads\"R\n\x0eMessageThreads\x12\x12\n\nmessage_id\x18\x01 \x01(\t\x12\x15\n\rold_thread_id\x18\x02 \x01(\t\x12\x15\n\rnew_thread_id\x18\x03 \x01(\t\"\x80\x01\n\rObjectChanges\x12%\n\x04type\x18\x01 \x01(\x0e\x32\x17.mailraft.v1.ObjectType\x12\x0f\n\x07\x63reated\x18\x02 \x03(\t\x12\x0f\n\x07updated\x18\x03 \x03(\t\x12\x11\n\tdestroyed\x18\x04 \x03(\t\x12\x13\n\x0bonly_counts\x18\x05 \x01(\x08\"\xc8\x01\n\x19ListMailboxChangesRequest\x12\x12\n\naccount_id\x18\x01 \x01(\t\x12.\n\x0cread_options\x18\x02 \x01(\x0b\x32\x18.mailraft.v1.ReadOptions\x12\x12\n\nmailbox_id\x18\x03 \x01(\t\x12\x14\n\x0cuid_validity\x18\x04 \x01(\r\x12\x14\n\x0csince_modseq\x18\x05 \x01(\x04\x12\x14\n\x0cknown_ranges\x18\x06 \x03(\r\x12\x11\n\tpage_size\x18\x07 \x01(\r\"\xf5\x01\n\x1aListMailboxChangesResponse\x12\r\n\x05state\x18\x01 \x01(\t\x12#\n\x06served\x18\x02 \x01(\x0b\x32\x13.mailraft.v1.Served\x12+\n\x07\x63hanged\x18\x03 \x03(\x0b\x32\x1a.mailraft.v1.MailboxChange\x12\x17\n\x0fvanished_ranges\x18\x04 \x03(\r\x12\x12\n\nnew_modseq\x18\x05 \x01(\x04\x12\x0c\n\x04more\x18\x06 \x01(\x08\x12\x16\n\x0ehighest_modseq\x18\x07 \x01(\x04\x12\x10\n\x08uid_next\x18\x08 \x01(\r\x12\x11\n\tmy_rights\x18\t \x01(\t\"c\n\rMailboxChange\x12\x0b\n\x03uid\x18\x01 \x01(\r\x12\x12\n\nmessage_id\x18\x02 \x01(\t\x12\x0e\n\x06modseq\x18\x03 \x01(\x04\x12\x10\n\x08keywords\x18\x04 \x03(\t\x12\x0f\n\x07\x64\x65leted\x18\x05 \x01(\x08\"\x94\x01\n\x0cWatchRequest\x12\x12\n\naccount_id\x18\x01 \x01(\t\x12\x30\n\tsubscribe\x18\x02 \x01(\x0b\x32\x1b.mailraft.v1.WatchSubscribeH\x00\x12\x34\n\x0bunsubscribe\x18\x03 \x01(\x0b\x32\x1d.mailraft.v1.WatchUnsubscribeH\x00\x42\x08\n\x06\x61\x63tion\"x\n\x0eWatchSubscribe\x12\x13\n\x0bsince_state\x18\x01 \x01(\t\x12&\n\x05types\x18\x02 \x03(\x0e\x32\x17.mailraft.v1.ObjectType\x12)\n\tprincipal\x18\x03 \x01(\x0b\x32\x16.mailraft.v1.Principal\"\x12\n\x10WatchUnsubscribe\"\xb0\x01\n\rWatchResponse\x12\x12\n\naccount_id\x18\x01 \x01(\t\x12*\n\x06\x63hange\x18\x02 \x01(\x0b\x32\x18.mailraft.v1.WatchChangeH\x00\x12\x30\n\theartbeat\x18\x03 \x01(\x0b\x32\x1b.mailraft.v1.WatchHeartbeatH\x00\x12$\n\x03\x65nd\x18\x04 \x01(\x0b\x32\x15.mailraft.v1.WatchEndH\x00\x42\x07\n\x05\x65vent\"\x87\x01\n\x0bWatchChange\x12\r\n\x05state\x18\x01 \x01(\t\x12\x12\n\nsubscribed\x18\x02 \x01(\x08\x12&\n\x05types\x18\x03 \x03(\x0e\x32\x17.mailraft.v1.ObjectType\x12-\n\tmailboxes\x18\x04 \x03(\x0b\x32\x1a.mailraft.v1.MailboxModseq\";\n\rMailboxModseq\x12\x12\n\nmailbox_id\x18\x01 \x01(\t\x12\x16\n\x0ehighest_modseq\x18\x02 \x01(\x04\"!\n\x0eWatchHeartbeat\x12\x0f\n\x07time_ms\x18\x01 \x01(\x03\"S\n\x08WatchEnd\x12\x0c\n\x04\x63ode\x18\x01 \x01(\x05\x12(\n\x06reason\x18\x02 \x01(\x0e\x32\x18.mailraft.v1.ErrorReason\x12\x0f\n\x07message\x18\x03 \x01(\t\"}\n\x11WatchShardRequest\x12\r\n\x05shard\x18\x01 \x01(\r\x12.\n\x0cread_options\x18\x02 \x01(\x0b\x32\x18.mailraft.v1.ReadOptions\x12\x0e\n\x06\x63ursor\x18\x03 \x01(\t\x12\x19\n\x11include_documents\x18\x04 \x01(\x08\"O\n\x12WatchShardResponse\x12\x0e\n\x06\x63ursor\x18\x01 \x01(\t\x12)\n\x07\x63hanges\x18\x02 \x03(\x0b\x32\x18.mailraft.v1.ShardChange\"\x8a\x01\n\x0bShardChange\x12\x12\n\naccount_id\x18\x01 \x01(\t\x12%\n\x04type\x18\x02 \x01(\x0e\x32\x17.mailraft.v1.ObjectType\x12\n\n\x02id\x18\x03 \x01(\t\x12%\n\x04kind\x18\x04 \x01(\x0e\x32\x17.mailraft.v1.ChangeKind\x12\r\n\x05state\x18\x05 \x01(\t*v\n\nChangeKind\x12\x1b\n\x17\x43HANGE_KIND_UNSPECIFIED\x10\x00\x12\x17\n\x13\x43HANGE_KIND_CREATED\x10\x01\x12\x17\n\x13\x43HANGE_KIND_UPDATED\x10\x02\x12\x19\n\x15\x43HANGE_KIND_DESTROYED\x10\x03*\xcb\x03\n\x0b\x43hangeCause\x12\x1c\n\x18\x43HANGE_CAUSE_UNSPECIFIED\x10\x00\x12\x1a\n\x16\x43HANGE_CAUSE_DELIVERED\x10\x01\x12\x19\n\x15\x43HANGE_CAUSE_APPENDED\x10\x02\x12\x1c\n\x18\x43HANGE_CAUSE_DRAFT_SAVED\x10\x03\x12\x15\n\x11\x43HANGE_CAUSE_SENT\x10\x04\x12\x19\n\x15\x43HANGE_CAUSE_IMPORTED\x10\x05\x12\x18\n\x14\x43HANGE_CAUSE_RENAMED\x10\x06\x12\x19\n\x15\x43HANGE_CAUSE_RESTORED\x10\x07\x12\x17\n\x13\x43HANGE_CAUSE_COPIED\x10\x08\x12\x16\n\x12\x43HANGE_CAUSE_MOVED\x10\t\x12\x1a\n\x16\x43HANGE_CAUSE_UNDELETED\x10\n\x12\x1e\n\x1a\x43HANGE_CAUSE_FLAGS_CHANGED\x10\x0b\x12\x19\n\x15\x43HANGE_CAUSE_EXPUNGED\x10\x0c\x12\x18\n\x14\x43HANGE_CAUSE_EXPIRED\x10\r\x12 \n\x1c\x43HANGE_CAUSE_MAILBOX_DELETED\x10\x0e\x12\x1e\n\x1a\x43HANGE_CAUSE_THREAD_MERGED\x10\x0f\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'mailraft.v1.change_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
-  _globals['_CHANGEKIND']._serialized_start=2403
-  _globals['_CHANGEKIND']._serialized_end=2521
-  _globals['_CHANGECAUSE']._serialized_start=2524
-  _globals['_CHANGECAUSE']._serialized_end=2983
+  _globals['_CHANGEKIND']._serialized_start=2425
+  _globals['_CHANGEKIND']._serialized_end=2543
+  _globals['_CHANGECAUSE']._serialized_start=2546
+  _globals['_CHANGECAUSE']._serialized_end=3005
   _globals['_LISTCHANGESREQUEST']._serialized_start=93
-  _globals['_LISTCHANGESREQUEST']._serialized_end=286
-  _globals['_LISTCHANGESRESPONSE']._serialized_start=289
-  _globals['_LISTCHANGESRESPONSE']._serialized_end=494
-  _globals['_MESSAGETHREADS']._serialized_start=496
-  _globals['_MESSAGETHREADS']._serialized_end=578
-  _globals['_OBJECTCHANGES']._serialized_start=581
-  _globals['_OBJECTCHANGES']._serialized_end=709
-  _globals['_LISTMAILBOXCHANGESREQUEST']._serialized_start=712
-  _globals['_LISTMAILBOXCHANGESREQUEST']._serialized_end=912
-  _globals['_LISTMAILBOXCHANGESRESPONSE']._serialized_start=915
-  _globals['_LISTMAILBOXCHANGESRESPONSE']._serialized_end=1160
-  _globals['_MAILBOXCHANGE']._serialized_start=1162
-  _globals['_MAILBOXCHANGE']._serialized_end=1261
-  _globals['_WATCHREQUEST']._serialized_start=1264
-  _globals['_WATCHREQUEST']._serialized_end=1412
-  _globals['_WATCHSUBSCRIBE']._serialized_start=1414
-  _globals['_WATCHSUBSCRIBE']._serialized_end=1534
-  _globals['_WATCHUNSUBSCRIBE']._serialized_start=1536
-  _globals['_WATCHUNSUBSCRIBE']._serialized_end=1554
-  _globals['_WATCHRESPONSE']._serialized_start=1557
-  _globals['_WATCHRESPONSE']._serialized_end=1733
-  _globals['_WATCHCHANGE']._serialized_start=1736
-  _globals['_WATCHCHANGE']._serialized_end=1871
-  _globals['_MAILBOXMODSEQ']._serialized_start=1873
-  _globals['_MAILBOXMODSEQ']._serialized_end=1932
-  _globals['_WATCHHEARTBEAT']._serialized_start=1934
-  _globals['_WATCHHEARTBEAT']._serialized_end=1967
-  _globals['_WATCHEND']._serialized_start=1969
-  _globals['_WATCHEND']._serialized_end=2052
-  _globals['_WATCHSHARDREQUEST']._serialized_start=2054
-  _globals['_WATCHSHARDREQUEST']._serialized_end=2179
-  _globals['_WATCHSHARDRESPONSE']._serialized_start=2181
-  _globals['_WATCHSHARDRESPONSE']._serialized_end=2260
-  _globals['_SHARDCHANGE']._serialized_start=2263
-  _globals['_SHARDCHANGE']._serialized_end=2401
+  _globals['_LISTCHANGESREQUEST']._serialized_end=308
+  _globals['_LISTCHANGESRESPONSE']._serialized_start=311
+  _globals['_LISTCHANGESRESPONSE']._serialized_end=516
+  _globals['_MESSAGETHREADS']._serialized_start=518
+  _globals['_MESSAGETHREADS']._serialized_end=600
+  _globals['_OBJECTCHANGES']._serialized_start=603
+  _globals['_OBJECTCHANGES']._serialized_end=731
+  _globals['_LISTMAILBOXCHANGESREQUEST']._serialized_start=734
+  _globals['_LISTMAILBOXCHANGESREQUEST']._serialized_end=934
+  _globals['_LISTMAILBOXCHANGESRESPONSE']._serialized_start=937
+  _globals['_LISTMAILBOXCHANGESRESPONSE']._serialized_end=1182
+  _globals['_MAILBOXCHANGE']._serialized_start=1184
+  _globals['_MAILBOXCHANGE']._serialized_end=1283
+  _globals['_WATCHREQUEST']._serialized_start=1286
+  _globals['_WATCHREQUEST']._serialized_end=1434
+  _globals['_WATCHSUBSCRIBE']._serialized_start=1436
+  _globals['_WATCHSUBSCRIBE']._serialized_end=1556
+  _globals['_WATCHUNSUBSCRIBE']._serialized_start=1558
+  _globals['_WATCHUNSUBSCRIBE']._serialized_end=1576
+  _globals['_WATCHRESPONSE']._serialized_start=1579
+  _globals['_WATCHRESPONSE']._serialized_end=1755
+  _globals['_WATCHCHANGE']._serialized_start=1758
+  _globals['_WATCHCHANGE']._serialized_end=1893
+  _globals['_MAILBOXMODSEQ']._serialized_start=1895
+  _globals['_MAILBOXMODSEQ']._serialized_end=1954
+  _globals['_WATCHHEARTBEAT']._serialized_start=1956
+  _globals['_WATCHHEARTBEAT']._serialized_end=1989
+  _globals['_WATCHEND']._serialized_start=1991
+  _globals['_WATCHEND']._serialized_end=2074
+  _globals['_WATCHSHARDREQUEST']._serialized_start=2076
+  _globals['_WATCHSHARDREQUEST']._serialized_end=2201
+  _globals['_WATCHSHARDRESPONSE']._serialized_start=2203
+  _globals['_WATCHSHARDRESPONSE']._serialized_end=2282
+  _globals['_SHARDCHANGE']._serialized_start=2285
+  _globals['_SHARDCHANGE']._serialized_end=2423
 # @@protoc_insertion_point(module_scope)

@@ -132,6 +132,7 @@ class ListChangesRequest(_message.Message):
     TYPES_FIELD_NUMBER: _builtins.int
     PAGE_SIZE_FIELD_NUMBER: _builtins.int
     INCLUDE_THREADS_FIELD_NUMBER: _builtins.int
+    HIDE_DELETED_FIELD_NUMBER: _builtins.int
     account_id: _builtins.str
     since_state: _builtins.str
     """A state token from any response for this account. An empty value fails with BAD_FIELD; for an
@@ -150,6 +151,10 @@ class ListChangesRequest(_message.Message):
     """Also returns message_threads, and lists a thread that was created and then destroyed as
     destroyed. A principal needs the right r in the whole account. Nodes before 0.7.0 ignore it.
     """
+    hide_deleted: _builtins.bool
+    """See MessageQuery.hide_deleted. A message is destroyed when it becomes hidden, and created when it
+    becomes visible. Changes from before feature level 6 are reported as without this field.
+    """
     @_builtins.property
     def read_options(self) -> _common_pb2.ReadOptions: ...
     @_builtins.property
@@ -167,10 +172,11 @@ class ListChangesRequest(_message.Message):
         types: _abc.Iterable[_common_pb2.ObjectType.ValueType] | None = ...,
         page_size: _builtins.int = ...,
         include_threads: _builtins.bool = ...,
+        hide_deleted: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["read_options", b"read_options"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["account_id", b"account_id", "include_threads", b"include_threads", "page_size", b"page_size", "read_options", b"read_options", "since_state", b"since_state", "types", b"types"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["account_id", b"account_id", "hide_deleted", b"hide_deleted", "include_threads", b"include_threads", "page_size", b"page_size", "read_options", b"read_options", "since_state", b"since_state", "types", b"types"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

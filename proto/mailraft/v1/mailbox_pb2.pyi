@@ -396,6 +396,7 @@ class ListMailboxesRequest(_message.Message):
     PAGE_TOKEN_FIELD_NUMBER: _builtins.int
     DESCENDANTS_OF_FIELD_NUMBER: _builtins.int
     THREAD_COUNTS_FIELD_NUMBER: _builtins.int
+    HIDE_DELETED_FIELD_NUMBER: _builtins.int
     account_id: _builtins.str
     page_size: _builtins.int
     page_token: _builtins.str
@@ -405,6 +406,10 @@ class ListMailboxesRequest(_message.Message):
     """
     thread_counts: _builtins.bool
     """See GetMailboxRequest.thread_counts."""
+    hide_deleted: _builtins.bool
+    """Applies MessageQuery.hide_deleted to total_threads, unread_threads and unread_messages. It
+    requires thread_counts to be true.
+    """
     @_builtins.property
     def read_options(self) -> _common_pb2.ReadOptions: ...
     def __init__(
@@ -416,10 +421,11 @@ class ListMailboxesRequest(_message.Message):
         page_token: _builtins.str = ...,
         descendants_of: _builtins.str = ...,
         thread_counts: _builtins.bool | None = ...,
+        hide_deleted: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_thread_counts", b"_thread_counts", "read_options", b"read_options", "thread_counts", b"thread_counts"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_thread_counts", b"_thread_counts", "account_id", b"account_id", "descendants_of", b"descendants_of", "page_size", b"page_size", "page_token", b"page_token", "read_options", b"read_options", "thread_counts", b"thread_counts"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_thread_counts", b"_thread_counts", "account_id", b"account_id", "descendants_of", b"descendants_of", "hide_deleted", b"hide_deleted", "page_size", b"page_size", "page_token", b"page_token", "read_options", b"read_options", "thread_counts", b"thread_counts"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__thread_counts: _TypeAlias = _typing.Literal["thread_counts"]  # noqa: Y015
     _WhichOneofArgType__thread_counts: _TypeAlias = _typing.Literal["_thread_counts", b"_thread_counts"]  # noqa: Y015
@@ -558,6 +564,7 @@ class DeleteMailboxRequest(_message.Message):
     MAILBOX_ID_FIELD_NUMBER: _builtins.int
     FORCE_FIELD_NUMBER: _builtins.int
     ETAG_FIELD_NUMBER: _builtins.int
+    IGNORE_DELETED_FIELD_NUMBER: _builtins.int
     account_id: _builtins.str
     request_id: _builtins.bytes
     mailbox_id: _builtins.str
@@ -567,6 +574,10 @@ class DeleteMailboxRequest(_message.Message):
     """
     etag: _builtins.str
     """If not empty, it must match the mailbox's current etag."""
+    ignore_deleted: _builtins.bool
+    """Deletes the mailbox without `force` if all of its messages have the Deleted flag. It needs
+    feature level 6.
+    """
     @_builtins.property
     def write_options(self) -> _common_pb2.WriteOptions: ...
     def __init__(
@@ -578,10 +589,11 @@ class DeleteMailboxRequest(_message.Message):
         mailbox_id: _builtins.str = ...,
         force: _builtins.bool = ...,
         etag: _builtins.str = ...,
+        ignore_deleted: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["write_options", b"write_options"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["account_id", b"account_id", "etag", b"etag", "force", b"force", "mailbox_id", b"mailbox_id", "request_id", b"request_id", "write_options", b"write_options"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["account_id", b"account_id", "etag", b"etag", "force", b"force", "ignore_deleted", b"ignore_deleted", "mailbox_id", b"mailbox_id", "request_id", b"request_id", "write_options", b"write_options"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -292,7 +292,10 @@ class BatchGetThreadsRequest(_message.Message):
     ACCOUNT_ID_FIELD_NUMBER: _builtins.int
     READ_OPTIONS_FIELD_NUMBER: _builtins.int
     THREAD_IDS_FIELD_NUMBER: _builtins.int
+    HIDE_DELETED_FIELD_NUMBER: _builtins.int
     account_id: _builtins.str
+    hide_deleted: _builtins.bool
+    """See MessageQuery.hide_deleted."""
     @_builtins.property
     def read_options(self) -> _common_pb2.ReadOptions: ...
     @_builtins.property
@@ -305,10 +308,11 @@ class BatchGetThreadsRequest(_message.Message):
         account_id: _builtins.str = ...,
         read_options: _common_pb2.ReadOptions | None = ...,
         thread_ids: _abc.Iterable[_builtins.str] | None = ...,
+        hide_deleted: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["read_options", b"read_options"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["account_id", b"account_id", "read_options", b"read_options", "thread_ids", b"thread_ids"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["account_id", b"account_id", "hide_deleted", b"hide_deleted", "read_options", b"read_options", "thread_ids", b"thread_ids"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

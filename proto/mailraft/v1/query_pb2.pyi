@@ -32,11 +32,18 @@ class MessageQuery(_message.Message):
     FILTER_FIELD_NUMBER: _builtins.int
     SORT_FIELD_NUMBER: _builtins.int
     COLLAPSE_THREADS_FIELD_NUMBER: _builtins.int
+    HIDE_DELETED_FIELD_NUMBER: _builtins.int
     mailbox_id: _builtins.str
     mailbox_role: _common_pb2.MailboxRole.ValueType
     collapse_threads: _builtins.bool
     """Lists threads: only the first match of each thread in the sort order has a row (RFC 8621 section
     4.4.3), and the row includes a summary of its thread.
+    """
+    hide_deleted: _builtins.bool
+    """Treats a message as absent from each mailbox in which it has the Deleted flag, and as expunged if
+    no other mailbox remains (RFC 8621 section 4.1.1). This also applies to conditions, orders and
+    summaries that depend on its thread. It needs feature level 6, and nodes before 0.7.0 ignore it.
+    A principal needs the right r in the whole account.
     """
     @_builtins.property
     def filter(self) -> _search_pb2.MessageFilter:
@@ -54,10 +61,11 @@ class MessageQuery(_message.Message):
         filter: _search_pb2.MessageFilter | None = ...,
         sort: _abc.Iterable[_search_pb2.SortKey] | None = ...,
         collapse_threads: _builtins.bool = ...,
+        hide_deleted: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["filter", b"filter", "mailbox", b"mailbox", "mailbox_id", b"mailbox_id", "mailbox_role", b"mailbox_role"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["collapse_threads", b"collapse_threads", "filter", b"filter", "mailbox", b"mailbox", "mailbox_id", b"mailbox_id", "mailbox_role", b"mailbox_role", "sort", b"sort"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["collapse_threads", b"collapse_threads", "filter", b"filter", "hide_deleted", b"hide_deleted", "mailbox", b"mailbox", "mailbox_id", b"mailbox_id", "mailbox_role", b"mailbox_role", "sort", b"sort"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType_mailbox: _TypeAlias = _typing.Literal["mailbox_id", "mailbox_role"]  # noqa: Y015
     _WhichOneofArgType_mailbox: _TypeAlias = _typing.Literal["mailbox", b"mailbox"]  # noqa: Y015

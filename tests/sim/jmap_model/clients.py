@@ -89,7 +89,7 @@ class JmapModelClient(JmapTestClient):
 
     async def replace(self, message, value):
         keywords = dict.fromkeys(value.keywords, True)
-        mailbox_ids = dict.fromkeys(value.mailbox_ids, True)
+        mailbox_ids = dict.fromkeys(value.visible_ids, True)
         await self._patch(message, {"keywords": keywords, "mailboxIds": mailbox_ids})
 
     async def expunge(self, message):
@@ -122,7 +122,7 @@ class ImapModelClient:
 
     async def append(self, new):
         [mailbox_id] = new.mailboxes
-        flags = " ".join(format_flags(new.keywords))
+        flags = " ".join(format_flags(new.keywords, new.deleted))
         literal = f"{{{len(new.raw)}+}}\r\n{new.raw.decode()}"
         await self._run(f"APPEND {self._get_path(mailbox_id)} ({flags}) {literal}")
 
@@ -133,14 +133,16 @@ class ImapModelClient:
         await self._run_in(membership.mailbox_id, command)
 
     async def move(self, message, source, target):
-        [uid] = [each.uid for each in message.memberships if each.mailbox_id == source]
+        uid = _get_uid(message, source)
         await self._run_in(source, f"UID MOVE {uid} {self._get_path(target)}")
 
-    async def expunge(self, message):
-        """Remove a message only from its first mailbox."""
-        membership = message.memberships[0]
-        mark = rf"UID STORE {membership.uid} +FLAGS (\Deleted)"
-        await self._run_in(membership.mailbox_id, mark, f"UID EXPUNGE {membership.uid}")
+    async def set_deleted(self, message, mailbox_id, is_set):
+        uid = _get_uid(message, mailbox_id)
+        await self._run_in(mailbox_id, rf"UID STORE {uid} {'+' if is_set else '-'}FLAGS (\Deleted)")
+
+    async def expunge(self, message, mailbox_id):
+        """Remove a message from one mailbox, in which it has the Deleted flag."""
+        await self._run_in(mailbox_id, f"UID EXPUNGE {_get_uid(message, mailbox_id)}")
 
     async def create_mailbox(self, value):
         await self._run(f"CREATE {self._format_path(value)}")
@@ -152,12 +154,12 @@ class ImapModelClient:
         await self._run(f"DELETE {self._get_path(mailbox_id)}")
 
     async def fetch_flags(self, mailbox_id):
-        """Return the flags that correspond to keywords, for each UID of a mailbox."""
+        """Return the permanent flags for each UID of a mailbox."""
         found = {}
         for line in await self._run_in(mailbox_id, "UID FETCH 1:* (FLAGS)"):
             if uid := re.search(r"FETCH .*UID (\d+)", line):
                 flags = re.search(r"FLAGS \((.*?)\)", line)[1].split()
-                found[int(uid[1])] = set(flags) - {r"\Recent", r"\Deleted"}
+                found[int(uid[1])] = set(flags) - {r"\Recent"}
         return found
 
     def _get_path(self, mailbox_id):
@@ -204,6 +206,9 @@ class GrpcModelClient:
     async def expunge(self, message):
         await self._mail.expunge_messages(ACCOUNT, [message.id])
 
+    async def set_deleted(self, message, mailbox_id, is_set):
+        await self._mail.update_memberships(ACCOUNT, [message.id], deleted={mailbox_id: is_set})
+
     async def undelete(self, message, target):
         await self._mail.undelete_messages(ACCOUNT, [message.id], to=target)
 
@@ -217,9 +222,17 @@ class GrpcModelClient:
         await self._mail.delete_mailbox(ACCOUNT, mailbox_id, force=True)
 
 
-def format_flags(keywords):
-    """Return the IMAP flags for some keywords."""
-    return {_FLAGS.get(each, each) for each in keywords}
+def format_flags(keywords, is_deleted=False):
+    """Return the IMAP flags for some keywords and the Deleted flag."""
+    flags = {_FLAGS.get(each, each) for each in keywords}
+    if is_deleted:
+        flags.add(r"\Deleted")
+    return flags
+
+
+def _get_uid(message, mailbox_id):
+    [uid] = [each.uid for each in message.memberships if each.mailbox_id == mailbox_id]
+    return uid
 
 
 def _format_mailbox(value):

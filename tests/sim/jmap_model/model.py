@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
+from copy import copy, deepcopy
 from typing import NamedTuple
 
 from tests.sim.query_model.model import is_unread, list_mailbox_ids
@@ -22,6 +24,12 @@ class EmailValue(NamedTuple):
 
     keywords: frozenset[str]
     mailbox_ids: frozenset[str]
+    marked_ids: frozenset[str] = frozenset()  # It has the Deleted flag in these of its mailboxes.
+
+    @property
+    def visible_ids(self):
+        """The mailboxes in which JMAP shows the message."""
+        return self.mailbox_ids - self.marked_ids
 
 
 class MailboxValue(NamedTuple):
@@ -52,11 +60,27 @@ def list_values(snapshot):
     values = {}
     for each in snapshot.messages:
         mailbox_ids = frozenset(list_mailbox_ids(each))
-        values[get_email_key(each)] = EmailValue(frozenset(each.keywords), mailbox_ids)
+        marked_ids = frozenset(e.mailbox_id for e in each.memberships if e.deleted)
+        values[get_email_key(each)] = EmailValue(frozenset(each.keywords), mailbox_ids, marked_ids)
     for each in snapshot.mailboxes.values():
         role = MailboxRole(each.role)
         values[get_mailbox_key(each)] = MailboxValue(each.name, each.parent_id, role)
     return values
+
+
+def hide_deleted(snapshot):
+    """Return the part of an AccountModel that JMAP may show (RFC 8621 section 4.1.1)."""
+    visible = copy(snapshot)
+    visible.messages = []
+    visible.threads = defaultdict(list)
+    for stored in snapshot.messages:
+        message = deepcopy(stored)
+        del message.memberships[:]
+        message.memberships.extend(each for each in stored.memberships if not each.deleted)
+        if message.memberships:
+            visible.messages.append(message)
+            visible.threads[message.thread_id].append(message)
+    return visible
 
 
 class PredictedAccount:

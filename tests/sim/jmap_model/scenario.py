@@ -14,7 +14,13 @@ from tests.sim.imap_model.sharing.accounts import CHEAP_HASH
 from tests.sim.imap_model.sharing.site import DEADLINE_S
 from tests.sim.jmap_model import clients, queries
 from tests.sim.jmap_model.caches import FollowedObjects, FollowedQuery
-from tests.sim.jmap_model.model import ACCOUNT, PredictedAccount, check_objects, get_email_id
+from tests.sim.jmap_model.model import (
+    ACCOUNT,
+    PredictedAccount,
+    check_objects,
+    get_email_id,
+    hide_deleted,
+)
 from tests.sim.jmap_model.writes import MAILBOXES_MAX, WritePlanner
 from tests.sim.query_model.model import AccountModel
 
@@ -56,6 +62,7 @@ class JmapScenario:
         self._text_matches = {}
         self._expunged = deque(maxlen=10)
         self._stale_ids = set()
+        self._hidden_ids = set()
         self._killed_nodes = []
         self._caches = []
         self._email_queries = []
@@ -143,7 +150,7 @@ class JmapScenario:
             await write.send()
         except clients.StaleEmailIdError as error:
             self._stale_ids.update(error.args)
-            outcome = "writes refused because a merge had changed the ID"
+            outcome = "writes refused because the Email was hidden or had a new ID"
         except clients.NothingChangedError:
             outcome = "writes refused during an outage"
         except clients.OUTAGES:
@@ -199,12 +206,18 @@ class JmapScenario:
         after = await self._retry(self._read_snapshot)
         self._snapshot = after
         self._predicted.check(after, self._report)
+        visible = hide_deleted(after).messages
         if self._stale_ids:
-            existing = self._stale_ids.intersection(map(get_email_id, after.messages))
+            existing = self._stale_ids.intersection(map(get_email_id, visible))
             self._report.check(not existing, f"Email/set has not found {existing}")
             self._stale_ids.clear()
         remaining = {each.id for each in after.messages}
         self._expunged.extend(each for each in before.messages if each.id not in remaining)
+        hidden = remaining - {each.id for each in visible}
+        self._report.events["messages that became hidden"] += len(hidden - self._hidden_ids)
+        returned = (self._hidden_ids & remaining) - hidden
+        self._report.events["messages that became visible again"] += len(returned)
+        self._hidden_ids = hidden
         merged = [each for each in before.threads if after.resolve_thread(each) != each]
         self._report.events["merged threads"] += len(merged)
 
@@ -222,12 +235,12 @@ class JmapScenario:
     async def _check_cache(self, cache, follower, reader):
         while await cache.advance(follower):
             pass
-        await cache.check(reader, self._snapshot)
+        await cache.check(reader, hide_deleted(self._snapshot))
 
     async def _check_imap(self, port, mailbox_id):
         client = clients.ImapModelClient(port, self._snapshot.mailboxes)
         expected = {
-            each.uid: clients.format_flags(message.keywords)
+            each.uid: clients.format_flags(message.keywords, each.deleted)
             for message in self._snapshot.messages
             for each in message.memberships
             if each.mailbox_id == mailbox_id

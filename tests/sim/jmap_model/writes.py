@@ -57,11 +57,17 @@ class WritePlanner:
             target = rng.choice(self._mailbox_ids)
             value = EmailValue(frozenset(message.keywords), frozenset([target]))
             return partial(client.undelete, message, target), {get_email_key(message): value}
-        changes = [self._toggle_keyword, self._move, self._expunge]
-        if client.protocol == "JMAP":
-            changes.append(self._replace)
         message = self._unused.pop()
         key = get_email_key(message)
+        changes = [self._toggle_keyword, self._move, self._expunge]
+        if client.protocol != "JMAP":
+            changes += [self._toggle_deleted] * 2
+        elif self._values[key].visible_ids:
+            changes.append(self._replace)
+        else:  # A write to a hidden message must have no effect.
+            change = rng.choice((self._toggle_keyword, self._replace, self._expunge))
+            send, _ = change(client, message, self._values[key])
+            return send, {}
         send, value = rng.choice(changes)(client, message, self._values[key])
         return send, {key: value}
 
@@ -79,8 +85,11 @@ class WritePlanner:
             parents = rng.sample(range(number - 8, number + 4), rng.choice((0, 0, 0, 1, 2)))
             field = b"References:" + b"".join(b" <%d@model.example>" % each for each in parents)
             raw = re.sub(rb"References:[^\r]*", field, new.raw)
-            messages.append(dataclasses.replace(new, raw=raw))
+            is_deleted = client.protocol != "JMAP" and rng.random() < 0.1
+            messages.append(dataclasses.replace(new, raw=raw, deleted=is_deleted))
             value = EmailValue(frozenset(new.keywords), frozenset(new.mailboxes))
+            if is_deleted:
+                value = value._replace(marked_ids=value.mailbox_ids)
             effect[f"{number}@model.example"] = value
         return partial(client.append, *messages), effect
 
@@ -89,26 +98,36 @@ class WritePlanner:
         new = old._replace(keywords=old.keywords ^ {keyword})
         return partial(client.set_keyword, message, keyword, keyword in new.keywords), new
 
+    def _toggle_deleted(self, client, message, old):
+        mailbox_id = self._rng.choice(sorted(old.mailbox_ids))
+        new = old._replace(marked_ids=old.marked_ids ^ {mailbox_id})
+        return partial(client.set_deleted, message, mailbox_id, mailbox_id in new.marked_ids), new
+
     def _move(self, client, message, old):
-        targets = [each for each in self._mailbox_ids if each not in old.mailbox_ids]
+        known_ids = old.visible_ids if client.protocol == "JMAP" else old.mailbox_ids
+        targets = [each for each in self._mailbox_ids if each not in known_ids]
         if not targets:
             return self._expunge(client, message, old)
-        source = self._rng.choice(sorted(old.mailbox_ids))
+        source = self._rng.choice(sorted(known_ids))
         target = self._rng.choice(targets)
-        new = old._replace(mailbox_ids=old.mailbox_ids ^ {source, target})
+        mailbox_ids = (old.mailbox_ids - {source}) | {target}
+        new = EmailValue(old.keywords, mailbox_ids, old.marked_ids - {source, target})
         return partial(client.move, message, source, target), new
 
-    def _replace(self, client, message, _old):
+    def _replace(self, client, message, old):
         keywords = self._rng.sample(inputs.KEYWORDS, self._rng.randrange(3))
         mailbox_ids = self._rng.sample(self._mailbox_ids, self._rng.randint(1, 2))
-        new = EmailValue(frozenset(keywords), frozenset(mailbox_ids))
+        marked_ids = old.marked_ids.difference(mailbox_ids)
+        new = EmailValue(frozenset(keywords), marked_ids.union(mailbox_ids), marked_ids)
         return partial(client.replace, message, new), new
 
     def _expunge(self, client, message, old):
-        new = None
-        if client.protocol == "IMAP":
-            new = _remove_from(old, message.memberships[0].mailbox_id)
-        return partial(client.expunge, message), new
+        if client.protocol != "IMAP":
+            return partial(client.expunge, message), None
+        if not old.marked_ids:
+            return self._toggle_deleted(client, message, old)
+        mailbox_id = self._rng.choice(sorted(old.marked_ids))
+        return partial(client.expunge, message, mailbox_id), _remove_from(old, mailbox_id)
 
     def _change_mailbox(self, client):
         rng = self._rng
@@ -142,4 +161,5 @@ class WritePlanner:
 
 def _remove_from(value, mailbox_id):
     remaining = value.mailbox_ids - {mailbox_id}
-    return value._replace(mailbox_ids=remaining) if remaining else None
+    marked_ids = value.marked_ids - {mailbox_id}
+    return EmailValue(value.keywords, remaining, marked_ids) if remaining else None

@@ -23,6 +23,13 @@ inline uint32_t derive_cause(const Command& command) {
   return command.append->cause ? command.append->cause : uint32_t(APPENDED);
 }
 
+// Returns whether a message has the Deleted flag in all of its mailboxes.
+inline bool is_marked(const MessageRecord& message) {
+  for (const MembershipRecord& membership : message.memberships)
+    if (!membership.deleted) return false;
+  return true;
+}
+
 class AccountChange {
  public:
   Transaction& txn;
@@ -40,6 +47,7 @@ class AccountChange {
         record(txn.read_existing<AccountRecord>(keys::account_record(prefix))),
         modseq(record.modseq),
         cause_(derive_cause(context.command)),
+        records_marks_(context.command.record_marks),
         has_feed_(txn.read_existing<ClockRecord>(keys::shard_clock()).next_feed_sequence) {
     txn.add(modseq, 1);
   }
@@ -50,9 +58,15 @@ class AccountChange {
                              expected->creation_index == record.creation_index));
   }
 
-  void record_change(ObjectKind object, ChangeKind change, uint64_t number, uint64_t thread = 0) {
-    if (!txn.is_dry_run() && changed_.emplace(object, number).second)
-      changes_.push_back({object, change, number, thread});
+  void record_change(ObjectKind object, ChangeKind change, uint64_t number) {
+    if (is_first_change(object, number))
+      changes_.push_back({object, change, number, 0, false, false, 0});
+  }
+
+  void record_message_created(const MessageRecord& message, bool deleted) {
+    if (is_first_change(MESSAGE, message.message))
+      changes_.push_back(
+          {MESSAGE, CREATED, message.message, message.thread, false, records_marks_ && deleted, 0});
   }
 
   MailboxRecord read_mailbox(uint32_t number) {
@@ -98,10 +112,16 @@ class AccountChange {
     feed_objects_.push_back(std::move(object));
   }
 
-  void record_message_updated(MessageRecord& message, uint32_t left_mailbox = 0) {
+  void record_message_updated(MessageRecord& message, bool was_marked, uint32_t left_mailbox = 0) {
     add_to_feed(message, UPDATED, left_mailbox);
     message.modseq = modseq;
-    record_change(MESSAGE, UPDATED, message.message);
+    ObjectChange change{MESSAGE, UPDATED, message.message, 0, false, false, 0};
+    if (records_marks_) {
+      change.was_marked = was_marked;
+      change.is_marked = is_marked(message);
+      if (change.was_marked != change.is_marked) change.marked_thread = message.thread;
+    }
+    if (is_first_change(MESSAGE, message.message)) changes_.push_back(change);
     txn.put(keys::message_record(prefix, message.message), message);
   }
 
@@ -122,6 +142,10 @@ class AccountChange {
   }
 
  private:
+  bool is_first_change(ObjectKind object, uint64_t number) {
+    return !txn.is_dry_run() && changed_.emplace(object, number).second;
+  }
+
   FeedMailboxRecord describe_mailbox(uint32_t number) {
     auto edited = mailboxes_.find(number);
     return {number, edited != mailboxes_.end() ? edited->second.role : read_mailbox(number).role};
@@ -137,6 +161,7 @@ class AccountChange {
   }
 
   const uint32_t cause_;
+  const bool records_marks_;
   const bool has_feed_;
   vector<FeedObject> feed_objects_;
   std::map<uint32_t, MailboxRecord> mailboxes_;

@@ -107,10 +107,10 @@ struct Command {
   optional<MoveMessages> move_messages;
   uint64_t undelete_window_ms;
   optional<Incarnation> incarnation;
-  bool merge_threads;
+  bool merge_threads, record_marks;
   FIELDS((1, body_base)(2, time_ms)(3, request_id)(4, fingerprint)(8, deliver)(9, append)
          (11, body_count)(12, modify_keywords)(14, move_messages)(26, undelete_window_ms)
-         (31, incarnation)(59, merge_threads))
+         (31, incarnation)(59, merge_threads)(60, record_marks))
 };
 
 struct CommandBatch {

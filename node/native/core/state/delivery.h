@@ -99,7 +99,7 @@ inline StoredMessage store(AccountChange& account, MessageRecord message,
   account.txn.add(account.record.next_message, 1);
   message.created_modseq = message.modseq = account.modseq;
   message.thread = join_thread(account, message);
-  account.record_change(MESSAGE, CREATED, message.message, message.thread);
+  account.record_message_created(message, deleted);
   vector<StoredMembership> stored_memberships;
   for (MailboxRecord* mailbox : mailboxes) {
     MembershipRecord membership = memberships::join(account, *mailbox, message, deleted);

@@ -32,9 +32,10 @@ inline ChangeOutcome modify_keywords(AccountChange& account, const ModifyKeyword
     vector<Bytes> after = keywords_after(action, message);
     bool keywords_differ = after != message.keywords;
     bool deleted_differs = membership && action.deleted && membership->deleted != *action.deleted;
+    bool was_marked = is_marked(message);
     if (keywords_differ) memberships::set_keywords(account, message, after);
     if (deleted_differs) memberships::set_deleted(account, message, *membership, *action.deleted);
-    if (keywords_differ || deleted_differs) account.record_message_updated(message);
+    if (keywords_differ || deleted_differs) account.record_message_updated(message, was_marked);
     outcome.changed.push_back(
         {message.message, modseq, uid, after, membership && membership->deleted});
   }

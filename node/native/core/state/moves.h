@@ -21,11 +21,12 @@ inline MapOutcome move_messages(AccountChange& account, const MoveMessages& acti
   }
   for (auto& [source_uid, entry] : by_uid) {
     auto [message, membership] = entry;
+    bool was_marked = is_marked(*message);
     memberships::leave(account, *message, membership);
     MembershipRecord* existing = memberships::find(*message, target.mailbox);
     uint32_t uid =
         existing ? existing->uid : memberships::join(account, target, *message, false).uid;
-    account.record_message_updated(*message, source);
+    account.record_message_updated(*message, was_marked, source);
     outcome.mapped.push_back(
         {message->message, source_uid, target.mailbox, target.uid_validity, uid});
   }

@@ -106,7 +106,10 @@ struct CountRecord {
 struct ObjectChange {
   uint32_t object, change;
   uint64_t number, thread;
-  FIELDS((1, object)(2, change)(3, number)(4, thread))
+  bool was_marked, is_marked;
+  uint64_t marked_thread;
+  FIELDS((1, object)(2, change)(3, number)(4, thread)(11, was_marked)(12, is_marked)
+         (13, marked_thread))
 };
 
 struct ChangeRecord {

@@ -1417,6 +1417,9 @@ class ObjectChange(_message.Message):
     NUMBER_FIELD_NUMBER: _builtins.int
     THREAD_FIELD_NUMBER: _builtins.int
     PREVIOUS_THREAD_FIELD_NUMBER: _builtins.int
+    WAS_MARKED_FIELD_NUMBER: _builtins.int
+    IS_MARKED_FIELD_NUMBER: _builtins.int
+    MARKED_THREAD_FIELD_NUMBER: _builtins.int
     NAME_FIELD_NUMBER: _builtins.int
     object: Global___ObjectKind.ValueType
     change: Global___ChangeKind.ValueType
@@ -1426,6 +1429,13 @@ class ObjectChange(_message.Message):
     """The thread of a message that was created, destroyed or moved by a merge."""
     previous_thread: _builtins.int
     """The thread from which a merge moved an updated message."""
+    was_marked: _builtins.bool
+    """With Command.record_marks: whether the message existed with the Deleted flag in all of its
+    mailboxes before the command, and whether it does so afterwards.
+    """
+    is_marked: _builtins.bool
+    marked_thread: _builtins.int
+    """The thread of an updated message for which those two differ."""
     name: _builtins.str
     """The name of a document."""
     def __init__(
@@ -1436,11 +1446,14 @@ class ObjectChange(_message.Message):
         number: _builtins.int = ...,
         thread: _builtins.int = ...,
         previous_thread: _builtins.int = ...,
+        was_marked: _builtins.bool = ...,
+        is_marked: _builtins.bool = ...,
+        marked_thread: _builtins.int = ...,
         name: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["change", b"change", "name", b"name", "number", b"number", "object", b"object", "previous_thread", b"previous_thread", "thread", b"thread"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["change", b"change", "is_marked", b"is_marked", "marked_thread", b"marked_thread", "name", b"name", "number", b"number", "object", b"object", "previous_thread", b"previous_thread", "thread", b"thread", "was_marked", b"was_marked"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -290,18 +290,3 @@ async def test_a_recreated_account_is_another_jmap_account(site, user):
     successor = await site.add_user(user.name)
     assert await user.fail("Email/get") == "accountNotFound"
     assert await successor.fail("Email/changes", sinceState=state) == "cannotCalculateChanges"
-
-
-async def test_an_email_survives_a_move_to_a_mailbox_in_which_it_was_marked_deleted(site, user):
-    """JMAP does not show the flag, with which the next EXPUNGE would remove the only copy."""
-    inbox = user.mailboxes["inbox"]
-    both = {inbox: True, user.mailboxes["trash"]: True}
-    moved = await user.store(make_message("moved"), mailboxIds=both)
-    read = await user.store(make_message("read"))
-    message_ids = [each.partition("-")[0] for each in (moved, read)]
-    await site.store.update_memberships(user.name, message_ids, deleted={inbox: True})
-    assert await user.update("Email", moved, {"mailboxIds": {inbox: True}}) == "ok"
-    assert await user.update("Email", read, {"keywords/$seen": True}) == "ok"
-    store = site.api.connect()
-    messages = [await store.get_message(user.name, each) for each in message_ids]
-    assert [each.memberships[0].deleted for each in messages] == [False, True]

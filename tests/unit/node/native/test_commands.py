@@ -137,6 +137,7 @@ class RandomShard:
         self.requests += 1
         command = pb.Command(time_ms=self.now_ms, fingerprint=b"f", **{kind: action})
         command.request_id = request_id(self.requests, self.now_ms)
+        command.record_marks = self.requests % 4 != 0
         return Proposal(command, (b"",) * (len(command.append.items) + (kind == "deliver")))
 
     def any_proposal(self):

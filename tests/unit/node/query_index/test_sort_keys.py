@@ -12,6 +12,7 @@ import pytest
 import xxhash
 
 from indexed_node import ACCOUNT, UNDELETE_WINDOW_MS, in_body, run_indexed_node
+from mailraft.accounts.submissions.access import call_store
 from mailraft.client import NewMessage, errors
 from mailraft.node.mailstore.accounts.account_change import account_key_prefix
 from mailraft.node.mailstore.splits import ownership
@@ -19,7 +20,7 @@ from mailraft.node.query_index import account_index, cache, eraser, saver, table
 from mailraft.node.query_index.sort_keys import RowKeys
 from mailraft.node.query_index.text_column import TextColumn
 from mailraft.node.services.reading import query_runner, search
-from mailraft.v1 import search_pb2
+from mailraft.v1 import query_pb2, search_pb2
 from mailraft.wire import tokens
 from three_nodes import wait_until
 
@@ -204,6 +205,20 @@ async def test_a_file_of_0_6_0_is_used_and_gets_keys(node):
     assert not node.registry.get_sample_value(
         "mailraft_query_cache_loads_total", {"source": "store"}
     )
+
+
+async def test_a_file_also_serves_the_lists_that_hide_deleted_messages(node):
+    """The flags in the file apply, although the change log after it does not mention them."""
+    await node.mail.update_memberships(ACCOUNT, node.ids[1:2], deleted={"INBOX": True})
+    get_path(node).unlink()
+    await node.server.table_saver.run_round()
+    loads = ("mailraft_query_cache_loads_total", {"source": "file"})
+    loads_before = node.registry.get_sample_value(*loads)
+    query = query_pb2.MessageQuery(sort=[BY_SUBJECT], hide_deleted=True)
+    request = query_pb2.QueryMessagesRequest(account_id=ACCOUNT, query=query, ids_only=True)
+    assert (await call_store(node.mail, request)).message_ids == [node.ids[2], node.ids[0]]
+    assert node.registry.get_sample_value(*loads) == loads_before + 1
+    assert await list_subjects(node, BY_SUBJECT) == ["apple", "secret", "zebra"]
 
 
 async def test_page_tokens_are_those_of_0_6_0(node):
