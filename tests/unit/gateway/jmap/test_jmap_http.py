@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+from contextlib import closing
 from dataclasses import replace
 from ipaddress import ip_network
 
@@ -23,6 +25,7 @@ from mailraft.gateway.auth.throttle import LoginThrottle
 from mailraft.gateway.common.tls import ServerTls
 from mailraft.gateway.jmap import logins, push
 from mailraft.gateway.jmap.settings import WELL_KNOWN_PATH
+from mailraft.gateway.listeners.proxy import ProxyPolicy
 from mailraft.passwords.hashes import hash_password
 from mailraft.v1 import session_pb2
 
@@ -105,6 +108,32 @@ async def test_a_login_needs_tls_at_the_gateway_or_at_a_trusted_proxy(site, user
     await _use_new_gateway(site, user, jmap=options, audit=attempts.append)
     assert (await user.fetch("GET", WELL_KNOWN_PATH, headers=forwarded))[0] == 200
     assert [each.peer for each in attempts] == ["192.0.2.7"]
+
+
+async def test_the_proxy_protocol_names_the_client(site, user, tmp_path):
+    """Both listeners require the header from a load balancer, and a login still needs TLS."""
+    attempts = []
+    await _use_new_gateway(
+        site,
+        user,
+        jmap=replace(OPTIONS, plain_login=False, tls_address="127.0.0.1:0"),
+        tls=ServerTls(*write_certificate(tmp_path, "localhost")),
+        proxy=ProxyPolicy([ip_network("127.0.0.1")], ("jmap", "jmaps")),
+        audit=attempts.append,
+    )
+    fields = f"Host: localhost\r\nAuthorization: {user.authorization}\r\nConnection: close\r\n"
+    for listener, status in (("jmap", b"403"), ("jmaps", b"200")):
+        host, _, port = site.api.addresses[listener].rpartition(":")
+        reader, writer = await asyncio.open_connection(host, port)
+        with closing(writer):
+            writer.write(b"PROXY TCP4 192.0.2.7 192.0.2.1 50000 443\r\n")
+            if listener == "jmaps":
+                await writer.start_tls(create_unverified_context())
+            writer.write(f"GET {WELL_KNOWN_PATH} HTTP/1.1\r\n{fields}\r\n".encode())
+            assert (await reader.read()).split()[1] == status
+    with pytest.raises(aiohttp.ClientError):
+        await user.read_session()
+    assert [(each.peer, each.outcome) for each in attempts] == [("192.0.2.7", "ok")]
 
 
 async def test_changes_are_pushed_with_the_states_of_get(site, user):
