@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping
-from email.utils import format_datetime
+from email.utils import format_datetime, quote
 from typing import Final
 
 from mailraft.gateway.jmap.core.values import JsonMembers
@@ -18,6 +18,7 @@ _ADDRESS_MAX_CHARS: Final = 320  # RFC 5321 section 4.5.3.1 limits the local par
 _INVALID_RAW: Final = re.compile(r"\0|\r(?!\n[ \t])|(?<!\r)\n")
 # A draft may have an incomplete address, but it must not end its angle brackets.
 _INVALID_ADDRESS: Final = re.compile(r"[<>\x00-\x1f\x7f]")
+_SEPARATOR: Final = re.compile(r'[ "(),:;\[\\\]]')
 
 
 def format_fields(given: JsonMembers, properties: Mapping[str, HeaderProperty]) -> dict[str, bytes]:
@@ -58,7 +59,8 @@ def is_address(text: str) -> bool:
         parsed = parse_address_list("the address", text)
     except header.ComposeError:
         return False
-    return "@" in text and text.isprintable() and [each.address for each in parsed] == [text]
+    has_domain = "@" in text.rpartition('"')[2]
+    return has_domain and text.isprintable() and [each.address for each in parsed] == [text]
 
 
 def _format_field(given: JsonMembers, name: str, wanted: HeaderProperty) -> bytes:
@@ -87,7 +89,16 @@ def _format_field(given: JsonMembers, name: str, wanted: HeaderProperty) -> byte
 
 
 def _format_addresses(given: JsonMembers, name: str) -> str:
-    return ", ".join(map(header.format_address, parse_addresses(given, name)))
+    addresses = map(_quote_malformed, parse_addresses(given, name))
+    return ", ".join(map(header.format_address, addresses))
+
+
+def _quote_malformed(named: header.NamedAddress) -> header.NamedAddress:
+    """Quote a draft's malformed address, which a parser would turn into that of someone else."""
+    address = named.address.strip(" ")
+    if _SEPARATOR.search(address) and not is_address(address):
+        address = f'"{quote(address)}"'
+    return header.NamedAddress(named.name, address)
 
 
 def _format_group(group: JsonMembers) -> str:

@@ -74,6 +74,20 @@ async def test_a_held_submission_can_be_canceled(site, user):
     assert [each async for each in site.api.connect().list_documents(user.name, "queue/")] == []
 
 
+@pytest.mark.parametrize(
+    ("address", "expected"),
+    [("not valid", "not valid"), ('a, "b', 'a, "b'), ("zo e@remote.test", '"zo e"@remote.test')],
+)
+async def test_a_draft_keeps_a_malformed_address(user, address, expected):
+    """The address loses no character, and nothing is sent to it."""
+    recipients = [{"name": None, "email": address}]
+    draft = await user.create("Email", user.make_draft(to=recipients))
+    for name in ("to", "header:To:asAddresses"):
+        email = await user.get("Email", draft["id"], name)
+        assert email[name] == [{"name": None, "email": expected}]
+    assert (await _submit(user, to=recipients))["type"] == "invalidRecipients"
+
+
 async def test_refused_submissions_have_the_errors_of_the_rfc(user):
     """A submission with a wrong sender, recipient or delay leaves no record."""
     foreign = "boss@example.org"
