@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import html
+import re
 from collections import Counter
 from dataclasses import asdict, dataclass, field
 from typing import Any, Final
@@ -107,6 +108,7 @@ class LoadTestResult:
         head, tag, body = page.rpartition("<body>")
         policy = f'<meta http-equiv="Content-Security-Policy" content="{_CONTENT_POLICY}">'
         head = head.replace("<head>", f"<head>{policy}", 1)
+        head = re.sub(r'<link rel="shortcut icon"[^>]*>', "", head)  # The icons are separate files.
         return head + tag + verdict + body
 
 

@@ -36,7 +36,9 @@ class LoadReporter:
         self._write_progress()
 
     def poll(self) -> None:
-        if time.monotonic() - self._interval_start_s >= INTERVAL_S:
+        # The time until somebody starts the load on the web page must not lower the rate.
+        is_paused = self._runner.environment.web_ui is not None and not self._runner.user_count
+        if is_paused or time.monotonic() - self._interval_start_s >= INTERVAL_S:
             self.end_interval()
 
     def end_interval(self) -> None:
