@@ -177,7 +177,9 @@ class SimulatedHost(Host):
         elif "pip" in command:
             self.pip_runs.append([each if each[0] == "-" else Path(each).name for each in command])
             self.path(command[0]).parent.mkdir(exist_ok=True)
-            self.path(command[0]).with_name("mailraft").write_bytes(Path(command[-1]).read_bytes())
+            # A wheel of this module contains only its version. A real one is not text.
+            script = Path(command[-1]).read_text("ascii", errors="ignore")
+            self.path(command[0]).with_name("mailraft").write_text(script)
         elif command[1:] == ("version",):
             output = f"mailraft {self.path(command[0]).read_text()}\ncore: native\n"
         elif command[1:3] == ("config", "check"):
