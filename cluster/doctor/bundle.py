@@ -41,33 +41,34 @@ _NAME_SETTINGS = frozenset({"master_users", "mail_endpoints"})
 
 @dataclass(slots=True)
 class DebugBundle:
-    """The contents of a debug bundle, by file name. If `redactor` is None, nothing is redacted."""
+    """The contents of a debug bundle, by file name.
+
+    If `redactor` is None, only the account names in audit logs are redacted.
+    """
 
     redactor: Redactor | None
     files: dict[str, str] = field(default_factory=dict)
     # The files that could not be collected, with the reasons, which are diagnostic information too.
     missing: dict[str, str] = field(default_factory=dict)
+    _name_redactor: Redactor = field(default_factory=lambda: Redactor({}), init=False)
 
     def add_json(self, name: str, value: Any) -> None:
         """Add a value to the bundle as a JSON file."""
         content = value if self.redactor is None else self.redactor.redact_value(value)
         self.files[name] = json.dumps(content, indent=1, ensure_ascii=False) + "\n"
 
-    def add_log(self, name: str, add_log: Iterable[str], *, audit: bool = False) -> None:
+    def add_log(self, name: str, lines: Iterable[str], *, audit: bool = False) -> None:
         """Add the lines of a log, or of an audit log, to the bundle."""
         if self.redactor is not None:
-            add_log = (
-                self.redactor.redact_audit_log(add_log)
-                if audit
-                else self.redactor.redact_log(add_log)
-            )
-        self.files[name] = "".join(f"{line}\n" for line in add_log)
+            redact = self.redactor.redact_audit_log if audit else self.redactor.redact_log
+            lines = redact(lines)
+        elif audit:
+            lines = map(self._name_redactor.redact_audited_names, lines)
+        self.files[name] = "".join(f"{line}\n" for line in lines)
 
-    def add_text(self, name: str, add_text: str) -> None:
+    def add_text(self, name: str, text: str) -> None:
         """Add a plain text file to the bundle."""
-        self.files[name] = (
-            add_text if self.redactor is None else self.redactor.redact_text(add_text)
-        )
+        self.files[name] = text if self.redactor is None else self.redactor.redact_text(text)
 
     def write(self, path: Path) -> int:
         """Write the archive with mode 0600 and return its size in bytes.
@@ -80,8 +81,8 @@ class DebugBundle:
             open(path, "xb", opener=private_files.opener) as file,
             tarfile.open(fileobj=file, mode="w:gz") as archive,
         ):
-            for name, add_text in sorted(self.files.items()):
-                content = add_text.encode("utf-8", "replace")
+            for name, text in sorted(self.files.items()):
+                content = text.encode("utf-8", "replace")
                 entry = tarfile.TarInfo(f"{directory}/{name}")
                 entry.size, entry.mtime, entry.mode = len(content), int(time.time()), 0o600
                 archive.addfile(entry, io.BytesIO(content))

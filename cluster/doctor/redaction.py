@@ -105,22 +105,32 @@ class Redactor:
         if omitted:
             yield json.dumps({"left_out": omitted, "why": "lines that are not JSON objects"})
 
-    def redact_audit_log(self, redact_log: Iterable[str]) -> Iterator[str]:
+    def redact_audit_log(self, lines: Iterable[str]) -> Iterator[str]:
         """Redact the lines of an audit log, replacing callers and accounts, and omitting the
         rejection reasons and the changes of rights.
         """
-        for line in self.redact_log(redact_log):
-            entry = json.loads(line)
+        for line in self.redact_log(lines):
+            entry = json.loads(self.redact_audited_names(line))
             entry.pop("reason", None)
-            entry.pop("changes", None)
-            for name in ("account", "principal", "actor"):
-                if entry.get(name):
-                    entry[name] = self._make_pseudonym("name", str(entry[name]))
             for name in _CALLER_FIELDS:
                 if entry.get(name):
                     role, _, rest = str(entry[name]).partition("/")
                     entry[name] = f"{role}/{self._make_pseudonym('', rest)}" if rest else role
             yield json.dumps(entry)
+
+    def redact_audited_names(self, line: str) -> str:
+        """Replace the accounts in a line of an audit log, and omit its changes of rights."""
+        try:
+            entry = json.loads(line)
+        except ValueError:
+            entry = None
+        if not isinstance(entry, dict):
+            return json.dumps({"left_out": 1, "why": "lines that are not JSON objects"})
+        entry.pop("changes", None)
+        for name in ("account", "principal", "actor"):
+            if entry.get(name):
+                entry[name] = self._make_pseudonym("name", str(entry[name]))
+        return json.dumps(entry)
 
     def _replace_names(self, entry: dict[str, Any]) -> None:
         for field in _NAME_FIELDS:
@@ -137,11 +147,7 @@ class Redactor:
             return [self._redact_exceptions(each) for each in entry]
         if not isinstance(entry, dict):
             return "left out"
-        kept = {
-            name: redact_value
-            for name, redact_value in entry.items()
-            if name in _SAFE_EXCEPTION_FIELDS
-        }
+        kept = {name: value for name, value in entry.items() if name in _SAFE_EXCEPTION_FIELDS}
         if "frames" in entry:
             kept["frames"] = self._redact_exceptions(entry["frames"])
         return kept

@@ -66,8 +66,9 @@ async def bundle(
 ) -> None:
     """Collect status, settings, metrics and logs into one archive.
 
-    The archive also contains versions, jobs and audit logs. It never contains keys, certificates,
-    messages or account names. The command works even while the cluster is unavailable: missing.json
+    The archive also contains versions, jobs and audit logs. It never contains keys, certificates
+    or messages. It names accounts only with --no-redact, where a process's log or settings do.
+    The command works even while the cluster is unavailable: missing.json
     lists what could not be read. For a process run by systemd, create a log file with `journalctl
     -u mailraft-node@1 -o cat > node-1.log`. Review the archive before you send it.
 

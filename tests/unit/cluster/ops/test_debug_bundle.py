@@ -11,6 +11,7 @@ import pytest
 from typer.testing import CliRunner
 
 from mailraft.cluster.cli import app
+from mailraft.cluster.doctor.bundle import DebugBundle
 from mailraft.cluster.doctor.redaction import Redactor
 from mailraft.wire.server.slow_log import EVENT
 
@@ -165,3 +166,14 @@ def test_an_unredacted_bundle_is_labelled(tmp_path: Path, monkeypatch: pytest.Mo
     files = read_bundle(path)
     assert "not json" in files["logs/node-1.log"]
     assert "/srv/of-ada/node-1" in files["configuration/node-1.json"]
+
+
+def test_an_unredacted_audit_log_names_no_account():
+    """Without redaction, an audit log keeps its callers but no account, even in a torn line."""
+    line = json.dumps({"caller": "service/shop", "account": "ann", "changes": [{"grantee": "bob"}]})
+    archive = DebugBundle(None)
+    archive.add_log("audit", [line, line[:-1]], audit=True)
+    whole, torn = map(json.loads, archive.files["audit"].splitlines())
+    assert whole.pop("account").startswith("name-")
+    assert whole == {"caller": "service/shop"}
+    assert torn["left_out"] == 1
