@@ -140,9 +140,17 @@ def test_expiry(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         assert count("Trash") == 2
 
     monkeypatch.setenv("LD_PRELOAD", str(faketime_library()))
-    monkeypatch.setenv("FAKETIME", "+2h")
     monkeypatch.setenv("FAKETIME_DONT_FAKE_MONOTONIC", "1")
     monkeypatch.setenv("FAKETIME_FORCE_MONOTONIC_FIX", "0")
+    # A gap of more than an hour between two writes to a shard would not count towards the age.
+    monkeypatch.setenv("FAKETIME", "+40m")
+    with run_up(tmp_path, 1) as up:
+        for each in users:
+            with log_in(up["imap"], each, PASSWORD) as imap:
+                assert imap.create("Later")[0] == "OK"
+        assert count("Trash") == 2
+
+    monkeypatch.setenv("FAKETIME", "+80m")
     with run_up(tmp_path, 1) as up:
         wait_until(lambda: count("Trash") == 0)
         assert count("Junk") == 2
