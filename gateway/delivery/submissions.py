@@ -52,7 +52,7 @@ def register_submission_handlers(
 
 
 class LocalTransport:
-    """The transport for the submissions that a gateway without a relay has accepted."""
+    """The transport for the submissions of a load test, and of a gateway without a relay."""
 
     def __init__(self, delivery: LocalDelivery, sender_check: SenderCheck) -> None:
         self._delivery = delivery
