@@ -26,6 +26,7 @@ from mailraft.router.core.methods import METHODS, ApiMethod, Route, get_batched_
 from mailraft.router.server import large_messages
 from mailraft.router.server.gateway_calls import GatewayForwarder
 from mailraft.router.server.handlers import Context, make_gateway_handler, make_handler
+from mailraft.router.server.shedding import add_load_shedding
 from mailraft.v1 import cluster_pb2
 from mailraft.wire import errors, feature_levels, limits, metadata
 from mailraft.wire.credentials import AnyCredentials
@@ -107,9 +108,9 @@ class Forwarder:
                 wrap = self._wrap_feed
             behavior = wrap(method, getattr(local, method.kind), getattr(remote, method.kind))
             make = getattr(grpc, f"{method.kind}_rpc_method_handler")
-            by_service.setdefault(method.service, {})[method.name] = make(
-                behavior, local.request_deserializer, local.response_serializer
-            )
+            handler = make(behavior, local.request_deserializer, local.response_serializer)
+            handler = add_load_shedding(handler, self._dispatcher.table)
+            by_service.setdefault(method.service, {})[method.name] = handler
         return [grpc.method_handlers_generic_handler(*each) for each in by_service.items()]
 
     def _wrap_gateway(self, method: ApiMethod) -> Any:

@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import asyncio
 import inspect
+import math
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from typing import TYPE_CHECKING, Any, NoReturn
@@ -22,7 +23,7 @@ from google.protobuf.message import DecodeError
 
 from mailraft.v1 import batch_pb2, delivery_pb2, rights_pb2
 from mailraft.wire import errors, metadata, relay, tracing
-from mailraft.wire.server import access, call_memory, large_requests, tunnel
+from mailraft.wire.server import access, call_memory, large_requests, overload, tunnel
 from mailraft.wire.server.access import AuditEntry, Principal, Role
 from mailraft.wire.server.account_scope import filter_request
 from mailraft.wire.server.call_stats import (
@@ -39,7 +40,13 @@ from mailraft.wire.server.incoming import (
     read_raw_requests,
     receive_request,
 )
-from mailraft.wire.server.rate_limits import AdmissionControl, CallerLimiter, CallerUsage, OpenCall
+from mailraft.wire.server.rate_limits import (
+    AdmissionControl,
+    CallerLimiter,
+    CallerUsage,
+    OpenCall,
+    compute_retry_delay_ms,
+)
 
 if TYPE_CHECKING:
     _Interceptor = grpc.aio.ServerInterceptor[Any, Any]
@@ -82,6 +89,7 @@ class Interceptor(_Interceptor):
         super().__init__()
         self.record, self.callers, self.admission = record, callers, admission
         self._on_call_end, self._on_stream_start = tuple(on_call_end), tuple(on_stream_start)
+        self.overload = overload.OverloadDetector()
         self._methods: dict[str, _InterceptedMethod] = {}  # The key is the gRPC path.
         # These are kept apart because a node has other handlers for them, which never forward.
         self._tunneled: dict[str, _InterceptedMethod] = {}
@@ -101,6 +109,15 @@ class Interceptor(_Interceptor):
             method = _InterceptedMethod(self, relay.remove_prefix(path), handler)
             self._methods[path] = method
         return method.handler
+
+    def shed_call(self, path: str, context: Any, queued_s: float) -> overload.ShedStatus | None:
+        """Return the status with which a server must reject a call that has just arrived, if any.
+
+        `queued_s` is the delay of the server's own queue. A server that does not know it need not
+        call this method, because the handler checks the other queues too.
+        """
+        method = self._methods.get(path)
+        return None if method is None else method.shed_call(context, queued_s)
 
     async def serve_tunneled(self, call: tunnel.TunneledCall, handler: Handler) -> bytes:
         """Serve one tunneled call like any other call, and return its serialized response.
@@ -147,6 +164,10 @@ class _InterceptedMethod:
         self._operator_only = access.TABLE.get(path) == access.OPERATOR_ONLY
         # Admission control does not apply to calls between nodes, health checks and reflection.
         self._admission = server.admission if path.startswith(_API) else None
+        # Operators must still be able to inspect and repair an overloaded cluster.
+        is_for_services = Role.SERVICE in access.TABLE.get(path, ())
+        is_unary_api = self._admission is not None and not self._streaming
+        self._is_sheddable = is_unary_api and is_for_services
         make = (
             grpc.stream_stream_rpc_method_handler
             if handler.response_streaming
@@ -159,13 +180,51 @@ class _InterceptedMethod:
             handler.response_serializer,
         )
 
+    def shed_call(self, context: Any, queued_s: float = 0.0) -> overload.ShedStatus | None:
+        """Count a call as rejected and return its status, if it would wait too long to be read."""
+        server = self._server
+        now_s = time.monotonic()
+        if not (self._is_sheddable and server.overload.is_overloaded(now_s)):
+            return None
+        try:
+            usage = server.callers.get_usage(access.authenticate(context))
+        except errors.MailraftError:
+            return None  # `_admit` reports this error and writes its audit entry.
+        delay_s = queued_s + self._get_unread(usage).measure_delay_s(now_s)
+        if delay_s <= overload.DELAY_MAX_FRACTION * overload.find_budget_s(context):
+            return None
+        # With a rounded delay, the status is nearly always in the cache.
+        status = overload.encode_shed_status(round(compute_retry_delay_ms(delay_s), -1))
+        server.end(ServedCall(self._name, code=status.code.name))
+        return status
+
+    def _get_unread(self, usage: CallerUsage | None) -> overload.CallBacklog:
+        return (usage or self._server.callers).unread[self._path]
+
     async def _serve_single_response(self, _: object, context: Any) -> Any:
+        if not self._is_sheddable:
+            return await self._admit_and_serve(context, math.inf)
+        detector = self._server.overload
+        arrival_s = time.monotonic()
+        budget_s = overload.find_budget_s(context)
+        delay_max_s = math.inf
+        if detector.is_overloaded(arrival_s):
+            delay_max_s = overload.DELAY_MAX_FRACTION * budget_s
+            if status := self.shed_call(context):
+                await context.abort(*status)
+        try:
+            return await self._admit_and_serve(context, delay_max_s)
+        finally:
+            detector.record_call(arrival_s, time.monotonic(), budget_s)
+
+    async def _admit_and_serve(self, context: Any, delay_max_s: float) -> Any:
         open_call, request, merge_denials = await self._admit(context)
         try:
             if request is None and merge_denials is not None:
                 return merge_denials(None)
             call, started_s = self._start_call(request), time.monotonic()
             call.request_bytes = open_call.request_bytes
+            call.delay_max_s = delay_max_s
             try:
                 with tracing.server_span(self._name, context):
                     call.trace_id = tracing.trace_id()
@@ -306,13 +365,25 @@ class _InterceptedMethod:
     ) -> bytes:
         """Read the single serialized request of a call, and reserve its memory."""
         if isinstance(context, tunnel.TunneledCall):
-            raw = context.request
-        elif self._content_path and not metadata.is_routed(context.invocation_metadata()):
+            open_call.hold(len(context.request))
+            return context.request
+        unread = self._get_unread(usage)
+        unread.add(context, time.monotonic())
+        try:
+            raw = await self._read_request(context, open_call, usage, bytes_max)
+            unread.discard_through(context)
+            return raw
+        finally:
+            unread.discard(context)
+
+    async def _read_request(
+        self, context: Any, open_call: OpenCall, usage: CallerUsage | None, bytes_max: int | None
+    ) -> bytes:
+        if self._content_path and not metadata.is_routed(context.invocation_metadata()):
             return await large_requests.receive_mail_request(context, open_call, self._content_path)
-        elif kind := large_requests.GATEWAY_REQUESTS.get(self._path):
+        if kind := large_requests.GATEWAY_REQUESTS.get(self._path):
             return await large_requests.receive_gateway_request(context, open_call, kind)
-        else:
-            raw = await receive_request(context, usage, bytes_max)
+        raw = await receive_request(context, usage, bytes_max)
         open_call.hold(len(raw))
         return raw
 

@@ -73,6 +73,11 @@ class _Poller:
         self._loop = asyncio.get_running_loop()
         self._thread_turn = threading.Lock()  # The event loop releases it when the queue is empty.
         self._closed = asyncio.Event()
+        self._busy_since_s: float | None = None
+
+    def measure_delay_s(self) -> float:
+        """Return for how long the queue has not been empty, which bounds the wait of an event."""
+        return 0.0 if self._busy_since_s is None else time.monotonic() - self._busy_since_s
 
     def start(self) -> None:
         """Start polling. As in grpc.aio, handlers inherit the current context variables."""
@@ -99,14 +104,18 @@ class _Poller:
         if event.completion_type == _QUEUE_CLOSED:
             self._closed.set()
         if event.completion_type in (_QUEUE_EMPTY, _QUEUE_CLOSED):
+            self._busy_since_s = None
             self._thread_turn.release()
             return
+        if self._busy_since_s is None:
+            self._busy_since_s = time.monotonic()
         deadline_s = time.monotonic() + POLL_MAX_S
         try:
             event.tag(event)
             for _ in range(EVENTS_MAX - 1):
                 event = self.queue.poll(0)
                 if event.completion_type in (_QUEUE_EMPTY, _QUEUE_CLOSED):
+                    self._busy_since_s = None
                     break
                 event.tag(event)
                 if time.monotonic() >= deadline_s:
@@ -197,6 +206,12 @@ class _PolledCall:
         """Cancel `task` when the client cancels or disconnects, or the deadline passes."""
         self._task = task
         self._start([cygrpc.ReceiveCloseOnServerOperation(_NO_FLAGS)], self._on_close)
+
+    def reject(self, code: grpc.StatusCode, details: str, trailers: _Metadata) -> None:
+        """End a call that has no task with an error, without reading its request."""
+        # The core cancels a call that is freed before this operation has completed.
+        close = cygrpc.ReceiveCloseOnServerOperation(_NO_FLAGS)
+        self._send_status([close], code, details, trailers, _ignore_event)
 
     def finish(self, *responses: Any) -> None:
         """Send the status, after the response if the method has a single one and succeeded."""
@@ -374,6 +389,11 @@ class PolledServer(grpc.aio.Server):
         if not event.success or self._disconnected.is_set():
             return
         call = _PolledCall(event)
+        delay_s = self._poller.measure_delay_s()
+        # The cheaper a rejection is, the more time a saturated server has for the other calls.
+        if status := self._interceptor.shed_call(call.details.method, call, delay_s):
+            call.reject(*status)
+            return
         task = asyncio.create_task(self._serve(call))
         self._calls[task] = call
         # A task that is cancelled before its first step would not run a `finally` clause.

@@ -12,6 +12,7 @@ import asyncio
 import math
 import random
 import time
+from collections import defaultdict
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, nullcontext
 from dataclasses import dataclass, field
@@ -19,6 +20,7 @@ from dataclasses import dataclass, field
 from mailraft.wire import errors
 from mailraft.wire.memory import MemoryPool, process_budget
 from mailraft.wire.server.access import Principal, Role
+from mailraft.wire.server.overload import CallBacklog
 
 # A bucket holds this many seconds of its rate, so that bursts pass but sustained load is limited.
 BURST_S = 2.0
@@ -133,6 +135,8 @@ class CallerUsage:
         self.receiving = asyncio.Semaphore(CONCURRENT_RECEIVES_MAX)
         self.receiving_mail = asyncio.Semaphore(MAIL_RECEIVES_MAX)
         self.receiving_for_gateway = asyncio.Semaphore(GATEWAY_RECEIVES_PER_CALLER_MAX)
+        # These are the calls whose request has not been read yet, by gRPC path.
+        self.unread: defaultdict[str, CallBacklog] = defaultdict(CallBacklog)
         self.rates = {
             "calls": TokenBucket(limits.calls_per_s),
             "recipients": TokenBucket(limits.recipients_per_s),
@@ -196,7 +200,7 @@ class OpenCall:
         if full or own_bytes + size_bytes > HELD_BYTES_PER_CALLER_MAX:
             raise errors.OverloadedError(
                 f"the server is overloaded: {callers.held_bytes} request bytes are in progress",
-                retry_after_ms=_compute_retry_delay_ms(0),
+                retry_after_ms=compute_retry_delay_ms(0),
             )
         self._held_bytes += size_bytes
         callers.held_bytes += size_bytes
@@ -231,6 +235,7 @@ class CallerLimiter:
         self.held_bytes = 0
         self.receiving_mail = asyncio.Semaphore(MAIL_RECEIVES_MAX)  # All exempt callers share it.
         self.receiving_for_gateway = asyncio.Semaphore(GATEWAY_RECEIVES_MAX)
+        self.unread: defaultdict[str, CallBacklog] = defaultdict(CallBacklog)  # For exempt callers.
         self.large_requests = asyncio.Semaphore(_choose_large_requests_max())
 
     def get_usage(self, caller: Principal | None) -> CallerUsage | None:
@@ -271,7 +276,7 @@ class CallerLimiter:
                 resource = "streams" if streaming else "calls"
                 raise errors.OverloadedError(
                     f"concurrency limit reached: this caller has {count} {resource} open",
-                    retry_after_ms=_compute_retry_delay_ms(0),
+                    retry_after_ms=compute_retry_delay_ms(0),
                 )
             self.take(get_usage, "calls", 1)
         if admission is not None:
@@ -292,7 +297,7 @@ class CallerLimiter:
                 f"rate limit exceeded: this caller may send {bucket.per_s:.0f} {resource} "
                 "per second",
                 metadata={"limit": f"caller_{resource}_per_s"},
-                retry_after_ms=_compute_retry_delay_ms(wait_s),
+                retry_after_ms=compute_retry_delay_ms(wait_s),
             )
         bucket.level -= amount
 
@@ -316,7 +321,7 @@ def _choose_large_requests_max() -> int:
     return max(1, min(count, LARGE_REQUESTS_MAX))
 
 
-def _compute_retry_delay_ms(wait_s: float) -> int:
+def compute_retry_delay_ms(wait_s: float) -> int:
     """Return a retry delay for a given wait, with jitter so that callers do not retry together."""
     minimum_ms = min(max(wait_s * 1000, RETRY_AFTER_MIN_MS), RETRY_AFTER_MAX_MS)
     return round(minimum_ms * random.uniform(1.0, 2.0))
