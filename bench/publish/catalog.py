@@ -23,6 +23,7 @@ PUBLISHED = {
     "many-shards": PublishedBenchmark("many-shards", 2),
     "imap-idle": PublishedBenchmark("imap-idle", 4),
     "sites": PublishedBenchmark("sites", 3, ("links",)),
+    "overload": PublishedBenchmark("overload", 6),
     "tradeoffs": PublishedBenchmark("tradeoffs", 7, ("etcd", "links")),
     "imap": PublishedBenchmark("imap --rounds 4", 5, ("dovecot", "pop3", "mbsync", "corpus")),
     "cold": PublishedBenchmark("cold --megabytes 1000", 6, ("seaweedfs", "corpus"), disk_gib=10),
@@ -34,4 +35,5 @@ PUBLISHED = {
     "jmap": PublishedBenchmark("jmap", 15, ("cyrus",)),
     "growth": PublishedBenchmark("growth", 43, disk_gib=40),
     "sustained": PublishedBenchmark("sustained", 50, ("etcd", "xapian", "corpus"), disk_gib=10),
+    "load": PublishedBenchmark("load --requests 3000000", 120, disk_gib=40),
 }

@@ -18,6 +18,8 @@ PLOTS = {
     "compare": ROOT / "docs/images/comparison.svg",
     "tradeoffs": ROOT / "docs/images/consistency-levels.svg",
     "growth": ROOT / "docs/images/growth.svg",
+    "load": ROOT / "docs/images/load.svg",
+    "overload": ROOT / "docs/images/overload.svg",
 }
 BEGIN, END = "<!-- Generated from bench/publish/headline.md.j2. -->\n", "<!-- end -->\n"
 

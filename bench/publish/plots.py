@@ -6,6 +6,7 @@ Each plot has an opaque background, so it stays readable if a page's theme is no
 from __future__ import annotations
 
 import io
+import math
 import re
 from html import escape
 
@@ -34,6 +35,15 @@ STYLE = {
     **dict.fromkeys(("text.color", "axes.labelcolor", "xtick.color", "ytick.color"), INK),
 }
 LATENCY_TABLES = {"One site": 1, "Two sites": 3, "Three regions": 5}
+PROCESS_LINES = {
+    "n1": (BLUE, "-"),
+    "n2": (GREEN, "-"),
+    "n3": (ORANGE, "-"),
+    "n4": (PURPLE, "-"),
+    "router": (INK, "--"),
+    "gateway": (GREY, "-."),
+    "generator": (GREY, ":"),
+}
 COMPARED_ROWS = {
     "API: deliveries in short runs": "deliver, 128 tasks, including deferred work, messages/s",
     "API: linearizable fetches": "fetch, linearizable, 32 tasks, messages/s",
@@ -50,6 +60,8 @@ def draw(result: RecordedResult) -> str:
         "compare": ("Operations per second: mailraft and other stores", _draw_comparison),
         "tradeoffs": ("The median latency of each consistency level, ms", _draw_levels),
         "growth": ("A cluster grows from one node to five", _draw_growth),
+        "load": ("A load test while the cluster changes", _draw_load),
+        "overload": ("A cluster on one core, at up to twice its capacity", _draw_overload),
     }[result.name]
     output = io.StringIO()
     with style.context(STYLE, after_reset=True):
@@ -137,3 +149,63 @@ def _draw_growth(figure: Figure, result: RecordedResult) -> str:
         f"While the mail grows to {steps[-1][1]} MiB, one shard splits into {steps[-1][2]}. "
         f"The nodes finally use {'; '.join(steps[-1][3].split())} MiB."
     )
+
+
+def _read_columns(table: list[list[str]]) -> dict[str, list[float]]:
+    """Return the numbers below each heading. An absent value leaves a gap in its line."""
+    return {
+        heading: [math.nan if cell == "-" else parse_number(cell) for cell in cells]
+        for heading, *cells in zip(*table, strict=True)
+    }
+
+
+def _draw_load(figure: Figure, result: RecordedResult) -> str:
+    figure.set_figheight(7.6)
+    columns = _read_columns(result.tables[3])
+    minutes = columns["minute"]
+    panels = figure.subplots(3, 1, sharex=True)
+    rate, latency, memory = panels
+    rate.plot(minutes, columns["requests/s"], color=BLUE)
+    rate.set(title="Requests per second", ylim=(0, 1.25 * max(columns["requests/s"])))
+    latency.plot(minutes, columns["p99, ms"], color=ORANGE, label="highest p99")
+    latency.plot(minutes, columns["p50, ms"], color=BLUE, label="p50")
+    latency.set(title="Latency, ms", ylim=(0, None))
+    for name, (colour, dashes) in PROCESS_LINES.items():
+        if sizes := columns.get(f"{name}, MiB"):
+            memory.plot(minutes, sizes, color=colour, linestyle=dashes, label=name)
+    memory.set(title="Resident memory, MiB", xlabel="minutes", ylim=(0, None))
+    for name, _, minute, duration_s, *_ in result.tables[2][1:]:
+        start = parse_number(minute)
+        end = start + parse_number(duration_s) / 60
+        rate.text(start, 0.9, f" {name}", transform=rate.get_xaxis_transform())
+        for axes in panels:
+            axes.axvspan(start, end, color=GRID)
+    for axes in panels:
+        axes.set_xlim(0, None)
+        axes.grid(axis="y")
+    for axes in (latency, memory):
+        axes.legend(frameon=False, loc="upper left", bbox_to_anchor=(1, 1))
+    return (
+        f"{result.get('requests')} requests at {result.get('requests per second')} per second, "
+        f"with {result.get('lost')} lost and {result.get('duplicated')} duplicated messages."
+    )
+
+
+def _draw_overload(figure: Figure, result: RecordedResult) -> str:
+    columns = _read_columns(result.tables[0])
+    offered = columns["offered/s"]
+    capacity = parse_number(result.find(r"([\d,]+) calls per second"))
+    panels = {
+        "Calls per second": ("successful/s", "OVERLOADED/s", "other errors/s"),
+        "Latency of successful calls, ms": ("p50, ms", "p95, ms", "p99, ms"),
+    }
+    for axes, (title, headings) in zip(figure.subplots(1, 2), panels.items(), strict=True):
+        for heading, colour, marker in zip(headings, (BLUE, GREEN, ORANGE), "os^", strict=True):
+            label = re.split(r"[/,]", heading)[0]
+            axes.plot(offered, columns[heading], color=colour, label=label, marker=marker, ms=4)
+        axes.axvline(capacity, color=GREY, linestyle=":", label="capacity")
+        axes.set(title=title, xlabel="offered calls per second", xlim=(0, None), ylim=(0, None))
+        axes.legend(frameon=False, loc="upper left")
+        axes.grid(axis="y")
+    pairs = "; ".join(f"{row[2]} of {row[1]}" for row in result.tables[0][1:])
+    return f"Successful calls per second: {pairs}."

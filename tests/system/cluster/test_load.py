@@ -1,4 +1,4 @@
-"""A small run of `make load` with a master, workers, every request type and the final count."""
+"""Small runs of the load benchmark and of bench/locustfile.py."""
 
 from __future__ import annotations
 
@@ -14,29 +14,29 @@ import pytest
 from mailraft.cluster.local.cluster import LocalCluster, LocalOptions
 
 ROOT = Path(__file__).parents[3]
-KINDS = ("deliver", "list", "fetch", "flag", "search", "watch")
+KINDS = ("receive", "list", "read", "flag")
+EVENTS = ("node killed", "node added", "shard split")
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(180)
-@pytest.mark.parametrize("options", [[], ["--stubs"]], ids=["client", "stubs"])
-def test_users_of_all_kinds_load_a_cluster(options: list[str]) -> None:
-    """No request fails, and the report covers each request type, retries and the message count."""
-    arguments = ["--requests", "400", "--users", "8", "--workers", "1", *options]
+@pytest.mark.timeout(300)
+def test_load_benchmark_changes_the_cluster_and_checks_the_mail() -> None:
+    """All events complete, no request fails, and each acknowledged message is stored once."""
+    arguments = ["--requests", "2000", "--users", "8", "--workers", "2", "--stubs"]
     process = subprocess.run(
         [sys.executable, "-m", "bench", "load", *arguments],
         cwd=ROOT,
         capture_output=True,
         text=True,
-        timeout=170,
+        timeout=290,
         check=False,
     )
     assert process.returncode == 0, process.stderr[-2_000:]
     text = process.stdout
-    assert all(f"| {kind} |" in text for kind in KINDS), text
-    assert "Failed after all retries: 0." in text
-    assert "each is stored once" in text
-    assert "Retries by layer and reason" in text
+    assert all(f"| {kind} |" in text for kind in KINDS + EVENTS), text
+    assert "| failed after all retries | 0 |" in text
+    assert "| lost | 0 |" in text
+    assert "| duplicated | 0 |" in text
 
 
 @pytest.mark.slow

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import json
 import os
 import re
 import time
@@ -13,9 +12,8 @@ from itertools import pairwise
 
 import pytest
 from bench import __main__ as runner
-from bench import figures, harness, levels, load, placement, scale
+from bench import figures, harness, levels, placement, scale
 from bench.harness import Workload, WorkloadResult, percentile, run, run_units
-from bench.load import LoadResult, RequestStats, read_requests
 from bench.micro.observability import MetricsLayer
 from bench.micro.run import REGRESSION_FACTOR, measure, regressions
 from bench.publish.catalog import PUBLISHED
@@ -123,66 +121,6 @@ async def test_retries_while_filling_are_bounded(monkeypatch: pytest.MonkeyPatch
     assert await run_units(Workload(2, make_failing_call(2)), 10, (OSError,)) >= 10
     with pytest.raises(ExceptionGroup):
         await run_units(Workload(1, make_failing_call(1)), 1, (OSError,))
-
-
-# ---- The load benchmark --------------------------------------------------------------------------
-
-
-def build_stats(name: str, latencies: dict[str, int], failed: int = 0) -> dict[str, object]:
-    """Return request statistics in Locust's JSON format, with rounded milliseconds as keys."""
-    return {
-        "name": name,
-        "num_requests": sum(latencies.values()),
-        "num_failures": failed,
-        "max_response_time": 1_234.5,
-        "response_times": latencies,
-    }
-
-
-@pytest.fixture
-def requests() -> list[RequestStats]:
-    """Return statistics of 100 deliveries (90 fast, 9 slow, 1 very slow) and 10 fetches."""
-    fetch = build_stats("fetch", {"5": 10})
-    deliver = build_stats("deliver", {"900": 1, "10.0": 90, "200": 9})
-    return read_requests(json.dumps([fetch, deliver]))
-
-
-def test_load_percentiles_and_order(requests: list[RequestStats]) -> None:
-    """Latency percentiles use the nearest rank, and the most frequent request type comes first."""
-    deliver, fetch = requests
-    assert (deliver.name, deliver.count, deliver.max_ms) == ("deliver", 100, 1_234.5)
-    marks = [deliver.percentile_ms(share) for share in (0.5, 0.9, 0.91, 0.99, 0.999)]
-    assert marks == [10, 10, 200, 200, 900]
-    assert fetch.percentile_ms(0.5) == 5
-    assert RequestStats("none", 0, 0, 0.0, {}).percentile_ms(0.5) == 0
-
-
-def test_total_combines_all_request_types(requests: list[RequestStats]) -> None:
-    """The total of a run combines the counts and latencies of all request types."""
-    total = LoadResult(requests, {}, {}, 10.0, 4, 100).total
-    assert (total.count, total.failed, total.percentile_ms(0.05)) == (110, 0, 5)
-
-
-def test_successful_run_is_reported(requests: list[RequestStats]) -> None:
-    """The report of a successful run has its rate, its retries, and that no message is missing."""
-    run = LoadResult(requests, {"client NOT_LEADER": 1_200, "user OVERLOADED": 3}, {}, 11.0, 4, 100)
-    text = "\n".join(load.report(run))
-    assert run.passed
-    assert text.startswith("110 requests, 4 in flight: 10 per second.")
-    assert "| deliver | 100 | 10 | 200 | 200 | 900 | 1,234 |" in text
-    assert "each is stored once" in text
-    assert "1,200 × client NOT_LEADER, 3 × user OVERLOADED." in text
-
-
-@pytest.mark.parametrize(("failed", "found"), [(1, 100), (0, 99), (0, 101)])
-def test_failed_run_is_reported(requests: list[RequestStats], failed: int, found: int) -> None:
-    """A run fails if a request failed, or if a message was lost or duplicated."""
-    some = read_requests(json.dumps([build_stats("list", {"1": 5}, failed)]))
-    run = LoadResult([*requests, *some], {}, {"list: no": failed}, 10.0, 4, found)
-    text = "\n".join(load.report(run))
-    assert not run.passed
-    assert (f"{found} ARE STORED" in text) == (found != 100)
-    assert f"Failures: {failed} × list: no." in text
 
 
 # ---- The scale and tradeoffs benchmarks ----------------------------------------------------------

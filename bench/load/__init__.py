@@ -1,0 +1,1 @@
+"""The benchmarks that run `mailraft load-test` on a local cluster."""

@@ -1,0 +1,145 @@
+"""Kills a node, adds a node and splits a shard during a load test, and verifies each change."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections import Counter
+from contextlib import suppress
+from typing import NamedTuple
+
+from bench.harness import READY_DEADLINE_S
+from bench.load.command import LoadBenchmarkError, LoadCommand
+from mailraft.cluster.errors import ClusterError
+from mailraft.cluster.local.cluster import LocalCluster
+from mailraft.cluster.ops.operator import AdminClient
+from mailraft.v1 import admin_pb2, job_pb2
+from mailraft.wire import errors
+
+DOWN_S = 10.0
+POLL_S = 1.0
+EVENT_DEADLINE_S = 1_800.0
+
+
+class ClusterEvent(NamedTuple):
+    """A completed change of the cluster. The times are in seconds since the epoch."""
+
+    name: str
+    start_time_s: float
+    end_time_s: float
+    requests_before: int
+    outcome: str
+
+
+class EventSchedule:
+    """Makes each change after its fraction of the requests, and after the previous change."""
+
+    def __init__(self, cluster: LocalCluster, operator: AdminClient) -> None:
+        self._cluster = cluster
+        self._operator = operator
+        self.completed: list[ClusterEvent] = []
+        self.problems: list[str] = []
+
+    async def run(self, command: LoadCommand, requests: int) -> None:
+        """Make the changes. A failure is only recorded, so that the mail is still checked."""
+        for name, fraction, change in (
+            ("node killed", 0.2, self._kill_node),
+            ("node added", 0.4, self._add_node),
+            ("shard split", 0.6, self._split_shard),
+        ):
+            while command.process.returncode is None:
+                if command.count_requests() >= fraction * requests:
+                    break
+                await asyncio.sleep(POLL_S)
+            requests_before = command.count_requests()
+            start_time_s = time.time()
+            print(f"{name}: started after {requests_before:,} requests", flush=True)
+            try:
+                async with asyncio.timeout(EVENT_DEADLINE_S):
+                    outcome = await change()
+                    await self._wait_for_replicas()
+            except (LoadBenchmarkError, ClusterError, errors.MailraftError, OSError) as error:
+                self.problems.append(f"the event '{name}' has failed: {error!r}")
+                print(self.problems[-1], flush=True)
+                return
+            event = ClusterEvent(name, start_time_s, time.time(), requests_before, outcome)
+            self.completed.append(event)
+            print(f"{name}: {outcome}", flush=True)
+
+    async def _kill_node(self) -> str:
+        """Kill the node that leads the most shards, and restart it."""
+        cluster = self._cluster
+        await cluster.wait_ready(READY_DEADLINE_S)
+        shards = await self._list_mail_shards()
+        leaders = await cluster.leaders()
+        counts = Counter(node for shard, node in leaders.items() if shard in shards)
+        node = max(cluster.nodes, key=lambda each: counts[each])
+        cluster.kill(node)
+        await asyncio.sleep(DOWN_S)
+        cluster.start(node)
+        await cluster.wait_ready(READY_DEADLINE_S)
+        return f"n{node} led {counts[node]} of {len(shards)} shards, and has caught up"
+
+    async def _add_node(self) -> str:
+        node = await self._cluster.grow()
+        await self._cluster.wait_ready(READY_DEADLINE_S)
+        await self._wait_for_moves(node)
+        response = await self._operator.rebalance()
+        await self._wait_for_job(response.job)
+        shards = await self._list_mail_shards()
+        count = sum(node in nodes for nodes in shards.values())
+        if not count:
+            raise LoadBenchmarkError(f"the rebalance has moved no replica to n{node}")
+        return f"n{node} has replicas of {count} of {len(shards)} shards"
+
+    async def _wait_for_moves(self, node: int) -> None:
+        """Wait until the controller has heard from a new node, and would move replicas to it."""
+        while True:
+            plan = await self._operator.rebalance(validate=True)
+            if any(each.to_node_id == node for each in plan.moves):
+                return
+            await asyncio.sleep(POLL_S)
+
+    async def _split_shard(self) -> str:
+        before = await self._list_mail_shards()
+        parent = min(before)
+        await self._wait_for_job(await self._operator.split(parent))
+        after = await self._list_mail_shards()
+        if len(after) <= len(before):
+            raise LoadBenchmarkError(f"the split of shard {parent} has created no shard")
+        return f"the cluster has {len(after)} shards"
+
+    async def _list_mail_shards(self) -> dict[int, list[int]]:
+        """Return the nodes of each shard, without the meta group."""
+        cluster_map = await self._operator.newest_map()
+        with_slots = {each.shard for each in cluster_map.slots}
+        return {
+            shard.id: [each.node_id for each in shard.replicas]
+            for shard in cluster_map.shards
+            if shard.id in with_slots
+        }
+
+    async def _wait_for_job(self, job: job_pb2.Job) -> None:
+        job = await self._operator.wait_for_job(job.id, deadline_s=EVENT_DEADLINE_S)
+        if job.state != job_pb2.JOB_STATE_SUCCEEDED:
+            state = job_pb2.JobState.Name(job.state)
+            raise LoadBenchmarkError(f"job {job.id} has ended with {state}: {job.error.message}")
+
+    async def _wait_for_replicas(self) -> None:
+        """Wait until every replica has applied the entries that are committed now."""
+        targets: dict[int, int] = {}
+        while True:
+            with suppress(errors.UnavailableError, errors.DeadlineExceededError):
+                status = await self._operator.status()
+                for each in status.shards:
+                    if each.available:
+                        targets.setdefault(each.shard.id, each.commit_index)
+                if all(_has_caught_up(each, targets) for each in status.shards):
+                    return
+            await asyncio.sleep(POLL_S)
+
+
+def _has_caught_up(status: admin_pb2.ShardStatus, targets: dict[int, int]) -> bool:
+    if not status.available or status.under_replicated:
+        return False
+    return all(each.applied_index >= targets[status.shard.id] for each in status.replicas)

@@ -1,0 +1,93 @@
+"""Run `mailraft load-test` while a node is killed, a node is added and a shard splits.
+
+The exit status is 1 if a request fails after all retries, if mail is lost or duplicated, if one of
+the three events does not complete, or if the time limit is reached.
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import math
+import sys
+from collections.abc import Sequence
+from pathlib import Path
+
+from bench import figures
+from bench.load import command
+from bench.load.events import EventSchedule
+from bench.load.report import RECORDED_REQUESTS, LoadBenchmarkReport
+from bench.load.resources import ResourceMonitor
+from mailraft.cluster.ops.operator import AdminClient
+
+# A longer run has more accounts, so that each INBOX ends with about 330 messages.
+REQUESTS_PER_ACCOUNT = 1_000
+ACCOUNTS_MIN = 50
+# This is the time for creating the accounts and checking their mail, in addition to the load.
+CHECK_DEADLINE_S = 3_600.0
+
+
+async def _measure(options: argparse.Namespace, data: Path, reports: Path) -> list[str]:
+    """Run the benchmark and return its report. Raises LoadBenchmarkError after printing it."""
+    accounts = max(ACCOUNTS_MIN, options.requests // REQUESTS_PER_ACCOUNT)
+    processes = min(options.workers, options.users)
+    arguments = {
+        "requests": options.requests,
+        "run-time": options.seconds,
+        "users": options.users,
+        "processes": processes,
+        "accounts": math.ceil(accounts / processes),
+    }
+    async with (
+        command.start_cluster(data) as cluster,
+        AdminClient(cluster.router_address, cluster.credentials()) as operator,
+        command.start_load_test(cluster, reports, arguments) as load_test,
+    ):
+        monitor = ResourceMonitor(cluster, load_test)
+        schedule = EventSchedule(cluster, operator)
+        # In a TaskGroup, an error in either task would stop the load test before its check.
+        sampling = asyncio.create_task(monitor.run())
+        changing = asyncio.create_task(schedule.run(load_test, options.requests))
+        try:
+            result = await load_test.wait_for_result(options.seconds + CHECK_DEADLINE_S)
+            await changing
+            if sampling.done():
+                sampling.result()
+        finally:
+            sampling.cancel()
+            changing.cancel()
+        exits = command.list_exits(cluster)
+    report = LoadBenchmarkReport(result, options.users, schedule.completed, monitor.samples)
+    problems = [*report.list_problems(options.requests), *schedule.problems, *exits]
+    lines = report.format_lines()
+    print("\n".join(lines))
+    text = "\n".join([*lines, "", *(f"Problem: {each}." for each in problems)])
+    (reports / "report.md").write_text(text, "utf-8")
+    if problems:
+        raise command.LoadBenchmarkError("; ".join(problems))
+    return lines
+
+
+def main(arguments: Sequence[str]) -> int:
+    parser = argparse.ArgumentParser(prog="bench load", description=__doc__)
+    parser.add_argument("--requests", type=int, default=20_000)
+    parser.add_argument("--quick", dest="requests", action="store_const", const=1_000)
+    parser.add_argument("--users", type=int, default=128, help="number of requests in flight")
+    parser.add_argument("--workers", type=int, default=1, help="number of Locust processes")
+    parser.add_argument("--seconds", type=float, default=6 * 3600.0, help="time limit")
+    parser.add_argument("--stubs", action="store_true", help="use plain gRPC stubs (always on)")
+    options = parser.parse_args(arguments)
+    for name in ("requests", "users", "workers", "seconds"):
+        if getattr(options, name) <= 0:
+            parser.error(f"--{name} must be positive")
+    provenance = figures.format_provenance(f"make bench NAME=load REQUESTS={options.requests}")
+    reports = command.create_report_directory("load")
+    try:
+        with command.keep_data_on_failure() as data:
+            lines = asyncio.run(_measure(options, data, reports))
+    except command.LoadBenchmarkError as error:
+        print(f"error: {error}", file=sys.stderr)
+        return 1
+    if options.requests >= RECORDED_REQUESTS:
+        figures.write("load", [provenance, "", *lines])
+    return 0

@@ -1,0 +1,105 @@
+"""Tests of the verdicts, reports and published sections of the benchmarks load and overload."""
+
+from __future__ import annotations
+
+import shutil
+from pathlib import Path
+from typing import Any
+
+import pytest
+from bench import figures
+from bench.load.events import ClusterEvent
+from bench.load.overload import HEADINGS, OverloadStep, format_summary
+from bench.load.report import RECORDED_REQUESTS, LoadBenchmarkReport
+from bench.load.resources import GENERATOR, ResourceSample
+from bench.publish import pages
+from bench.publish.tables import CONDITIONS_LABEL, RecordedResult
+
+from mailraft.cluster.loadtest.plan import LoadPlan
+from mailraft.cluster.loadtest.result import LoadTestResult
+from mailraft.cluster.loadtest.statistics import RequestSample, SampleBatch
+
+
+def build_result(successful: int, rejected: int = 0, dropped: int = 0, lost: int = 0) -> Any:
+    """Return the result of a load test of 240 s with the given numbers of calls per second."""
+    result = LoadTestResult(LoadPlan(), unchecked_processes=0)
+    result.mail.lost = lost
+    for second in range(1, 241):
+        samples = [RequestSample("read", 900 if second == 1 else 10, 0, "")] * successful
+        samples += [RequestSample("read", 1, 0, "OVERLOADED")] * rejected
+        result.statistics.add(SampleBatch(samples, dropped=dropped))
+        result.statistics.end_interval(second, 1, users=4)
+    return result.to_json()
+
+
+def build_report(event_end_s: float = 90, lost: int = 0) -> LoadBenchmarkReport:
+    """Return the report of 2,400 requests, during which a node is added."""
+    samples = [
+        ResourceSample(1, 10, {GENERATOR: 80}, {GENERATOR: 1}),
+        ResourceSample(240, 2400, {GENERATOR: 90, "n4": 200}, {"n4": 3}),
+        ResourceSample(250, 2400, {GENERATOR: 999}, {GENERATOR: 50}),
+    ]
+    event = ClusterEvent("node added", 60, event_end_s, 600, "done")
+    return LoadBenchmarkReport(build_result(10, lost=lost), 4, [event], samples)
+
+
+def test_load_report_keeps_peaks_and_omits_the_final_check() -> None:
+    """A merged row has the worst p99, and resources count only while the load runs."""
+    lines = build_report().format_lines()
+    assert "| the generator's share of CPU time | 25% |" in lines
+    assert "| node added | 600 | 1.00 | 30 | yes | done |" in lines
+    assert "| 0.03 | 10 | 455 | 900 | 80 | - |" in lines
+    assert lines[-1] == "| 4.00 | 10 | 10 | 10 | 90 | 200 |"
+
+
+def test_load_verdict() -> None:
+    """A run fails with lost mail or too few requests, and a full one with a late event."""
+    assert not build_report().list_problems(2400)
+    assert build_report(lost=1).list_problems(2400) == ["lost messages: 1"]
+    assert build_report().list_problems(2401) == ["only 2,400 of 2,401 requests were made"]
+    late = build_report(event_end_s=241)
+    assert "only after the load" in late.list_problems(RECORDED_REQUESTS)[-1]
+
+
+def test_rejections_are_expected_under_overload() -> None:
+    """A step passes with rejected calls, which have no part in its latencies."""
+    step = OverloadStep(2, 10, 240, build_result(8, rejected=12))
+    assert not step.list_problems()
+    assert step.format_row() == ["2 ×", "20", "8", "12", "0", "10", "10", "10"]
+
+
+@pytest.mark.parametrize(
+    ("counts", "expected"),
+    [
+        ({"successful": 5, "rejected": 15}, "collapsed to 5/s"),
+        ({"successful": 10, "rejected": 8, "dropped": 2}, "offered only 18 of 20"),
+        ({"successful": 10}, "offered only 10 of 20"),
+        ({"successful": 10, "rejected": 10, "lost": 1}, "lost messages: 1"),
+    ],
+)
+def test_overload_verdict(counts: dict[str, int], expected: str) -> None:
+    """A step fails after a collapse, with a slow generator, and with lost mail."""
+    [problem] = OverloadStep(2, 10, 240, build_result(**counts)).list_problems()
+    assert expected in problem
+
+
+@pytest.mark.slow
+def test_reports_can_be_published(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The page and the plots find their cells, so that publishing cannot fail after a long run."""
+    from bench.publish import plots  # noqa: PLC0415 - matplotlib takes long to import
+
+    shutil.copytree(figures.RESULTS, tmp_path, dirs_exist_ok=True)
+    monkeypatch.setattr(figures, "RESULTS", tmp_path)
+    row = OverloadStep(2, 10, 240, build_result(8, rejected=12)).format_row()
+    reports = {
+        "load": build_report().format_lines(),
+        "overload": [format_summary(10, 240, 2), "", *figures.table(HEADINGS, [row])],
+    }
+    for name, lines in reports.items():
+        heading = [figures.format_provenance(name), f"{CONDITIONS_LABEL}: 0.", ""]
+        (tmp_path / f"{name}.md").write_text("\n".join([*heading, *lines, ""]), "utf-8")
+    assert "node added" in plots.draw(RecordedResult("load"))
+    assert "8 of 20" in plots.draw(RecordedResult("overload"))
+    page = pages.render_pages()[figures.ROOT / "docs/figures.md"]
+    assert "| requests | 2,400 |" in page
+    assert "| 2 × | 20 | 8 |" in page
