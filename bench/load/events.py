@@ -18,7 +18,7 @@ from mailraft.wire import errors
 
 DOWN_S = 10.0
 POLL_S = 1.0
-EVENT_DEADLINE_S = 1_800.0
+EVENT_DEADLINE_S = 3_600.0
 
 
 class ClusterEvent(NamedTuple):
