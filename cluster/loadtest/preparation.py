@@ -78,6 +78,8 @@ class AccountPreparation:
     async def _probe(self, name: str) -> None:
         try:
             await self._workload.requests[name]()
+        except errors.LevelNotAllowedError:
+            raise  # Another mix would not help.
         except errors.MailraftError as error:
             reason = get_reason(error)
             weights = "login=0,send=0" if reason == "GATEWAY_UNAVAILABLE" else f"{name}=0"

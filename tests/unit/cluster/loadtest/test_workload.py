@@ -74,6 +74,13 @@ async def test_a_loss_and_a_duplicate_are_both_found(workload, client):
     assert await verify(workload) == MailCounts(acknowledged=3, lost=1, duplicated=1)
 
 
+async def test_searches_have_matches(workload, client):
+    """Each message matches one search, so the test does not measure only empty results."""
+    account = workload.accounts[0]
+    pages = [await client.search_messages(account.id, each) for each in workload.search_filters]
+    assert sum(len(each.messages) for each in pages) == len(account.inbox) == 2
+
+
 async def test_foreign_accounts_are_left_alone(workload, client):
     """Neither the name nor the attribute alone makes an account part of a run."""
     run_id = workload.plan.run_id
