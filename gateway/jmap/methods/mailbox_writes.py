@@ -5,7 +5,9 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
-from mailraft.client.paths import SEPARATOR
+from mailraft.accounts.expiring_roles import can_expire, rename_ends_expiry
+from mailraft.client import Consistency
+from mailraft.client.paths import SEPARATOR, split_paths
 from mailraft.gateway.jmap.core.errors import SetError, invalid_property
 from mailraft.gateway.jmap.core.values import JsonMembers, JsonObject
 from mailraft.gateway.jmap.core.writing import ObjectCreator, SinglyWrittenType
@@ -77,6 +79,9 @@ class WritableMailboxType(MailboxType, SinglyWrittenType):
             fields.remove("subscribed")
         if fields:
             await self._write(request)
+        is_renamed = "name" in fields or "parent_id" in fields
+        if is_renamed and can_expire(wanted.role):
+            await self._exempt_renamed(wanted.id)
         if is_own_subscription:
             await self._subscribe_delegate(wanted)
         stored = self.describe(wanted) | {"isSubscribed": wanted.subscribed}
@@ -122,6 +127,21 @@ class WritableMailboxType(MailboxType, SinglyWrittenType):
                 raise invalid_property("parentId", "would exceed maxMailboxDepth") from None
             raise
         return stored
+
+    async def _exempt_renamed(self, mailbox_id: str) -> None:
+        """End the expiry of a renamed Trash or Junk, because users rename it to keep its mail."""
+        account = self.account
+        mailboxes = await account.store.list_mailboxes(account.name, consistency=Consistency.LEASE)
+        mailbox = next((each for each in mailboxes if each.id == mailbox_id), None)
+        if mailbox is None or not rename_ends_expiry(mailbox, split_paths(mailboxes)[mailbox_id]):
+            return
+        exempt = mailbox_pb2.Mailbox(id=mailbox_id, retention=mailbox.retention)
+        exempt.retention.expunge_after_ms = 0
+        exempt.retention.ignore_default = True
+        request = mailbox_pb2.UpdateMailboxRequest(mailbox=exempt)
+        request.update_mask.paths.append("retention")
+        # A delegate may not change an age, but the store has just permitted the rename.
+        await self.writes.write(request, as_owner=True)
 
     async def _describe_conflict(self, wanted: mailbox_pb2.Mailbox) -> SetError:
         _, mailboxes = await self.read(None, ())

@@ -183,3 +183,22 @@ async def test_new_rights_invalidate_the_mailbox_state_of_a_delegate(site, user)
     assert (await user.call("Mailbox/changes", sinceState=state))["updated"] == []
     await site.share(owner.name, user.name, "lrs")
     assert await user.fail("Mailbox/changes", sinceState=state) == "cannotCalculateChanges"
+
+
+@pytest.mark.parametrize("is_delegate", [False, True])
+@pytest.mark.parametrize(("name", "is_exempt"), [("Keep", True), ("Deleted Items", False)])
+async def test_an_unrelated_name_ends_the_expiry_of_the_trash(
+    site, user, is_delegate, name, is_exempt
+):
+    """As in IMAP, this also holds for a delegate, who may not change an age directly."""
+    owner = user
+    if is_delegate:
+        owner = await site.add_user()
+        await site.share(owner.name, user.name, "lrswipkxte")
+    trash_id = owner.mailboxes["trash"]
+    update = {trash_id: {"name": name}}
+    result = await user.call("Mailbox/set", accountId=owner.account_id, update=update)
+    assert result["updated"] == {trash_id: None}
+    assert result["oldState"] is not None
+    stored = await site.api.connect().get_mailbox(owner.name, trash_id)
+    assert stored.retention.ignore_default == is_exempt
