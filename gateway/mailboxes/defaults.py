@@ -1,4 +1,7 @@
-"""The special-use mailboxes that an account gets at its first IMAP login or filtered delivery."""
+"""The special-use mailboxes that an account gets at its first login or filtered delivery.
+
+Only logins over IMAP, JMAP and the API create them.
+"""
 
 from __future__ import annotations
 

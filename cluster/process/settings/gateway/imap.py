@@ -43,8 +43,9 @@ class ImapServerSettings(TlsSettings):
     All users of a webmail server share its address.
     """
     default_mailboxes: bool = _DEFAULTS.default_mailboxes
-    """Create and subscribe Sent, Drafts, Trash, Junk and Archive at an account's first IMAP
-    login, or before that if a Sieve script or an address extension applies to a delivery."""
+    """Create and subscribe Sent, Drafts, Trash, Junk and Archive at an account's first login over
+    IMAP, JMAP or the API, or earlier if a Sieve script or an address extension applies to a
+    delivery."""
 
     @model_validator(mode="after")
     def _imap_passwords_need_tls(self) -> Self:
