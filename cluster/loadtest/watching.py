@@ -53,11 +53,14 @@ class DeliveryWatcher:
                     self._changed.notify_all()
 
     async def _watch_with_stub(self) -> AsyncIterator[change_pb2.WatchResponse]:
+        subscribe = change_pb2.WatchSubscribe()
         while True:
-            stream = self._workload.connection.stubs.messages.Watch()
+            # grpc-stubs lacks the form of this call that takes no iterator.
+            stream = self._workload.connection.stubs.messages.Watch()  # type: ignore[call-arg]
             try:
                 for each in self._states:
-                    await stream.write(change_pb2.WatchRequest(account_id=each, subscribe={}))
+                    request = change_pb2.WatchRequest(account_id=each, subscribe=subscribe)
+                    await stream.write(request)
                 async for response in stream:
                     if response.HasField("end"):
                         break

@@ -34,7 +34,8 @@ class LocustWebPage:
     def _check_request(self) -> flask.Response | None:
         request = flask.request
         # Locust allows all origins, so any site in the operator's browser could start the load.
-        is_foreign = request.origin is not None and urlsplit(request.origin).netloc != request.host
+        origin = request.headers.get("Origin")
+        is_foreign = origin is not None and urlsplit(origin).netloc != request.host
         hostname = urlsplit(request.host_url).hostname or ""
         if is_foreign or (self._is_loopback and not is_loopback(_join_address(hostname, 1))):
             return flask.Response("Requests from other sites are not allowed.", 403)
