@@ -14,12 +14,13 @@ from bench.publish.catalog import PUBLISHED
 from bench.publish.tables import RecordedResult, list_measured, parse_number
 
 HERE = Path(__file__).parent
+IMAGES = ROOT / "docs" / "images"
 PLOTS = {
-    "compare": ROOT / "docs/images/comparison.svg",
-    "tradeoffs": ROOT / "docs/images/consistency-levels.svg",
-    "growth": ROOT / "docs/images/growth.svg",
-    "load": ROOT / "docs/images/load.svg",
-    "overload": ROOT / "docs/images/overload.svg",
+    "compare": IMAGES / "comparison.svg",
+    "tradeoffs": IMAGES / "consistency-levels.svg",
+    "growth": IMAGES / "growth.svg",
+    "load": IMAGES / "load.svg",
+    "overload": IMAGES / "overload.svg",
 }
 BEGIN, END = "<!-- Generated from bench/publish/headline.md.j2. -->\n", "<!-- end -->\n"
 
