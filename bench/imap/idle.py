@@ -10,13 +10,12 @@ import time
 from collections.abc import Sequence
 from statistics import median
 
-import bcrypt
-
 from bench import figures
 from bench.harness import cpu_s, local_cluster, memory_mib
 from bench.imap import measure
 from bench.imap.client import RawImapClient
 from bench.logins import PASSWORD
+from mailraft.passwords.hashes import hash_password
 
 CONNECTIONS, CONCURRENCY, WOKEN = 5_000, 50, 50
 QUIET_S = 120.0  # This covers one keepalive response per connection.
@@ -25,9 +24,8 @@ QUIET_S = 120.0  # This covers one keepalive response per connection.
 async def _table(connections: int) -> list[str]:
     _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
-    cheap_hash = bcrypt.hashpw(
-        PASSWORD.encode(), bcrypt.gensalt(4)
-    ).decode()  # logins are not timed
+    # A node caches the check of a shared hash, but would rehash a cheap one for every account.
+    shared_hash = hash_password(PASSWORD)
     async with local_cluster(gateway=True) as cluster, cluster.client(deadline_s=60) as mail:
         tls = ssl.create_default_context(cafile=f"{cluster.certs_folder}/ca.pem")
         groups = [cluster.children()[-1].pid], [cluster.pid_of(each) for each in cluster.nodes]
@@ -50,7 +48,7 @@ async def _table(connections: int) -> list[str]:
         accounts = [f"user-{number}" for number in range(connections)]
         for some in (accounts[at : at + CONCURRENCY] for at in range(0, connections, CONCURRENCY)):
             await asyncio.gather(*map(mail.create_account, some))
-            await asyncio.gather(*(mail.set_password(each, cheap_hash) for each in some))
+            await asyncio.gather(*(mail.set_password(each, shared_hash) for each in some))
         quiet_s = QUIET_S * connections / CONNECTIONS
         rows = [await cost("none", quiet_s / 8)]
         programs = await asyncio.gather(
