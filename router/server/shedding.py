@@ -12,7 +12,7 @@ from mailraft.router.core.methods import get_account_id
 from mailraft.router.core.table import RoutingTable
 from mailraft.v1 import batch_pb2, delivery_pb2
 from mailraft.wire import errors, metadata
-from mailraft.wire.server.call_stats import get_current_call
+from mailraft.wire.server.call_stats import get_current_call, get_level_label
 from mailraft.wire.server.overload import CallBacklog
 from mailraft.wire.server.rate_limits import compute_retry_delay_ms
 
@@ -23,7 +23,10 @@ def add_load_shedding(handler: Any, table: RoutingTable) -> Any:
     if serve is None:
         return handler
     # Each leader has its own backlog, because an idle node would hide an overloaded one.
-    backlogs: defaultdict[int, CallBacklog] = defaultdict(CallBacklog)
+    by_leader: defaultdict[int, CallBacklog] = defaultdict(CallBacklog)
+    # A rejected call overtakes nothing. Without these backlogs, the calls that wait for one shard
+    # or level would therefore block all others of their leader until they expire.
+    by_shard_and_level: defaultdict[tuple[int, str], CallBacklog] = defaultdict(CallBacklog)
 
     async def call(request: Any, context: Any) -> Any:
         if metadata.is_routed(context.invocation_metadata()):
@@ -31,16 +34,22 @@ def add_load_shedding(handler: Any, table: RoutingTable) -> Any:
         account_id = _get_first_account(request)
         if not account_id:
             return await serve(request, context)
-        backlog = backlogs[_find_leader_node(table, account_id)]
+        shard = table.topology.find_shard(account_id)
+        backlog = by_leader[_find_leader_node(table, shard)]
+        similar = by_shard_and_level[shard, get_level_label(request)]
         now_s = time.monotonic()
-        _check_delay(backlog.measure_delay_s(now_s))
+        similar_delay_s = similar.measure_delay_s(now_s, calls_min=1)
+        _check_delay(min(backlog.measure_delay_s(now_s), similar_delay_s))
         backlog.add(context, now_s)
+        similar.add(context, now_s)
         try:
             response = await serve(request, context)
             backlog.discard_through(context)
+            similar.discard_through(context)
             return response
         finally:
             backlog.discard(context)
+            similar.discard(context)
 
     return grpc.unary_unary_rpc_method_handler(
         call, handler.request_deserializer, handler.response_serializer
@@ -57,9 +66,9 @@ def _check_delay(delay_s: float) -> None:
         )
 
 
-def _find_leader_node(table: RoutingTable, account_id: str) -> int:
-    """Return the node that leads the shard of an account, or 0 if it is unknown."""
-    leader = table.get_leader(table.topology.find_shard(account_id))
+def _find_leader_node(table: RoutingTable, shard: int) -> int:
+    """Return the node that leads a shard, or 0 if it is unknown."""
+    leader = table.get_leader(shard)
     return 0 if leader is None else leader.node_id
 
 

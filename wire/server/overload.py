@@ -41,9 +41,9 @@ class CallBacklog:
     def __init__(self) -> None:
         self._arrivals_s: OrderedDict[object, float] = OrderedDict()
 
-    def measure_delay_s(self, now_s: float) -> float:
-        """Return how long the first call has waited, or 0 if only a few calls are waiting."""
-        if len(self._arrivals_s) < BACKLOG_MIN:
+    def measure_delay_s(self, now_s: float, calls_min: int = BACKLOG_MIN) -> float:
+        """Return how long the first call has waited, or 0 if fewer than `calls_min` are waiting."""
+        if len(self._arrivals_s) < calls_min:
             return 0.0
         return now_s - next(iter(self._arrivals_s.values()))
 

@@ -14,7 +14,7 @@ from tests.unit.router.server.test_service import call, run_router
 
 from grpc_servers import each_grpc_server  # noqa: F401 - a fixture
 from mailraft.router.server import shedding
-from mailraft.v1 import admin_pb2, batch_pb2, delivery_pb2, message_service_pb2
+from mailraft.v1 import admin_pb2, batch_pb2, common_pb2, delivery_pb2, message_service_pb2
 from mailraft.wire import errors, metadata
 from mailraft.wire.server import factory, interceptor, polled
 from mailraft.wire.server.incoming import receive_request
@@ -95,8 +95,8 @@ async def router(
     each_grpc_server: None,  # noqa: ARG001, F811 - it must precede the start of the router
     monkeypatch: pytest.MonkeyPatch,
 ) -> AsyncIterator[SlowRouter]:
-    """Yield a router in front of two shards with different leaders."""
-    async with run_router(nodes=2, shards=2) as (cluster, server, channel):
+    """Yield a router in front of three shards, of which 0 and 2 have the same leader."""
+    async with run_router(nodes=2, shards=3) as (cluster, server, channel):
         slow = SlowRouter(cluster, channel)
         monkeypatch.setattr(server.dispatcher, "unary", slow.dispatch)
         monkeypatch.setattr(interceptor, "time", slow)
@@ -139,6 +139,47 @@ async def test_shedding_needs_recent_misses_and_a_backlog(
     await router.hold(waiting, DELAY_S)
     await router.send()
     assert router.dispatched == misses + waiting + 1
+
+
+@pytest.mark.parametrize(
+    ("shard", "consistency"),
+    [(2, common_pb2.CONSISTENCY_UNSPECIFIED), (0, common_pb2.CONSISTENCY_LOCAL)],
+)
+async def test_a_stalled_shard_blocks_no_other_shard_or_level(
+    router: SlowRouter, shard: int, consistency: int
+) -> None:
+    """The leader's other shards may have a majority, and a local read needs none."""
+    await router.miss_deadlines()
+    await router.hold(BACKLOG_MIN, DELAY_S)
+    with pytest.raises(errors.OverloadedError):
+        await router.send()
+    router.request = router.make_request("read", shard)
+    router.request.read_options.consistency = consistency
+    await router.send()
+
+
+async def test_the_shards_of_a_leader_share_its_backlog(router: SlowRouter) -> None:
+    """An overloaded node with many shards has only a few waiting calls for each of them."""
+    await router.miss_deadlines()
+    await router.hold(BACKLOG_MIN - 1, 0)
+    router.request = router.make_request("read", shard=2)
+    await router.hold(1, DELAY_S)
+    with pytest.raises(errors.OverloadedError):
+        await router.send()
+
+
+async def test_requests_that_could_not_be_read_leave_no_backlog(
+    router: SlowRouter, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """An idle server would otherwise reject every call of that method."""
+    await router.miss_deadlines()
+    with monkeypatch.context() as patch:
+        patch.setattr(interceptor, "REQUEST_MAX_BYTES", 1)
+        for _ in range(BACKLOG_MIN):
+            with pytest.raises(errors.MailraftError, match="bytes"):
+                await router.send()
+    router.now_s += DELAY_S
+    await router.send()
 
 
 async def test_calls_that_can_wait_are_admitted(router: SlowRouter) -> None:
