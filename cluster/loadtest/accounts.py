@@ -55,7 +55,7 @@ class LoadAccount:
 
 
 async def create_account(
-    connection: StubConnection, plan: LoadPlan, account_id: str, password_hash: str
+    connection: StubConnection, plan: LoadPlan, account_id: str
 ) -> LoadAccount:
     """Create an account without a quota. Raises AccountExistsError if the name is in use."""
     initial = account_pb2.Account(
@@ -70,18 +70,22 @@ async def create_account(
     created = await connection.call(
         lambda stubs: stubs.accounts.CreateAccount(request, timeout=MAINTENANCE_TIMEOUT_S)
     )
-    if password_hash:
-        password = login_pb2.SetPasswordRequest(
-            account_id=account_id,
-            request_id=request_ids.next(),
-            write_options=QUORUM_WRITE,
-            hash=password_hash,
-        )
-        password.write_options.incarnation = created.account.incarnation
-        await connection.call(
-            lambda stubs: stubs.logins.SetPassword(password, timeout=MAINTENANCE_TIMEOUT_S)
-        )
     return LoadAccount(plan, created)
+
+
+async def set_password(
+    connection: StubConnection, account: LoadAccount, password_hash: str
+) -> None:
+    request = login_pb2.SetPasswordRequest(
+        account_id=account.id,
+        request_id=request_ids.next(),
+        write_options=QUORUM_WRITE,
+        hash=password_hash,
+    )
+    request.write_options.incarnation = account.incarnation
+    await connection.call(
+        lambda stubs: stubs.logins.SetPassword(request, timeout=MAINTENANCE_TIMEOUT_S)
+    )
 
 
 async def find_accounts(connection: StubConnection, run_id: str) -> list[str]:

@@ -6,7 +6,12 @@ import asyncio
 from typing import Final
 
 from mailraft.cluster.errors import ClusterError
-from mailraft.cluster.loadtest.accounts import QUORUM_WRITE, create_account, visit_accounts
+from mailraft.cluster.loadtest.accounts import (
+    QUORUM_WRITE,
+    create_account,
+    set_password,
+    visit_accounts,
+)
 from mailraft.cluster.loadtest.connection import MAINTENANCE_TIMEOUT_S, RetryLimits, get_reason
 from mailraft.cluster.loadtest.workload import MailWorkload
 from mailraft.passwords.hashes import hash_password
@@ -62,12 +67,12 @@ class AccountPreparation:
                 return
             self.attempted.append(account_id)
             try:
-                account = await create_account(
-                    workload.connection, workload.plan, account_id, self._password_hash
-                )
+                account = await create_account(workload.connection, workload.plan, account_id)
             except errors.PermissionDeniedError:
                 self.attempted.remove(account_id)
                 raise
+            if self._password_hash:
+                await set_password(workload.connection, account, self._password_hash)
             workload.accounts.append(account)
             if has_mail:
                 await workload.deliver_to(account, QUORUM_WRITE)

@@ -2,6 +2,7 @@
 
 import asyncio
 from contextlib import asynccontextmanager
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -20,6 +21,7 @@ from mailraft.cluster.loadtest.workload import MailWorkload
 from mailraft.gateway.filtering.global_scripts import GlobalScripts, GlobalScriptSources
 from mailraft.gateway.filtering.options import FilterOptions
 from mailraft.gateway.outgoing.smtp import SmtpRelay
+from mailraft.v1 import submission_pb2
 from mailraft.wire.credentials import Credentials, Insecure
 from scripted_relay import run_relay
 
@@ -94,6 +96,42 @@ async def test_foreign_accounts_are_left_alone(workload, client):
     assert await find_accounts(workload.connection, run_id) == [own.id]
     await delete_accounts(workload.connection, run_id, [own.id, replaced.id, "renamed", "absent"])
     assert {each.account_id async for each in client.list_accounts()} == {replaced.id, "renamed"}
+
+
+async def test_an_account_that_is_replaced_during_the_cleanup_remains(workload, client):
+    """The deletion applies only to the incarnation whose attribute was read."""
+    account_id = workload.accounts[0].id
+    accounts = workload.connection.stubs.accounts
+    delete = accounts.DeleteAccount
+
+    async def replace_and_delete(request, timeout):
+        await client.delete_account(account_id, force=True)
+        await client.create_account(account_id)
+        return await delete(request, timeout=timeout)
+
+    accounts.DeleteAccount = replace_and_delete
+    await delete_accounts(workload.connection, workload.plan.run_id, [account_id])
+    assert RUN_ATTRIBUTE not in (await client.get_account(account_id)).attributes
+
+
+async def test_an_account_whose_password_is_denied_is_listed_for_the_cleanup(workload):
+    """The certificate of a gateway may create an account, but may not set its password."""
+    connection = workload.connection
+    connection.stubs.logins.SetPassword = AsyncMock(side_effect=errors.PermissionDeniedError)
+    plan = LoadPlan(accounts=1)
+    preparation = AccountPreparation(MailWorkload(connection, plan), 0)
+    with pytest.raises(errors.PermissionDeniedError):
+        await preparation.run()
+    assert preparation.attempted == await find_accounts(connection, plan.run_id)
+
+
+async def test_a_sent_mail_that_is_stored_nowhere_is_lost_twice(workload):
+    """Both the copy in Sent and that of the recipient are missing."""
+    submissions = workload.connection.stubs.submissions
+    submissions.SendMessage = AsyncMock(return_value=submission_pb2.SendMessageResponse())
+    submissions.ListSubmissions = AsyncMock(return_value=submission_pb2.ListSubmissionsResponse())
+    await workload.send()
+    assert await verify(workload) == MailCounts(acknowledged=5, lost=2)
 
 
 async def test_a_lost_response_is_retried_safely_after_the_stop(workload):
