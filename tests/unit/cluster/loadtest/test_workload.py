@@ -114,8 +114,10 @@ async def test_an_account_that_is_replaced_during_the_cleanup_remains(workload, 
     assert RUN_ATTRIBUTE not in (await client.get_account(account_id)).attributes
 
 
-async def test_an_account_whose_password_is_denied_is_listed_for_the_cleanup(workload):
+async def test_an_account_whose_password_is_denied_is_listed_for_the_cleanup(workload, monkeypatch):
     """The certificate of a gateway may create an account, but may not set its password."""
+    # A real hash would take most of the time of this test.
+    monkeypatch.setattr("mailraft.cluster.loadtest.preparation.hash_password", lambda _: "hash")
     connection = workload.connection
     connection.stubs.logins.SetPassword = AsyncMock(side_effect=errors.PermissionDeniedError)
     plan = LoadPlan(accounts=1)

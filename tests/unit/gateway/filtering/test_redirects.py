@@ -18,6 +18,7 @@ from mailraft.gateway.filtering.options import FilterOptions
 from mailraft.gateway.outgoing.outbox import Outbox
 from mailraft.gateway.outgoing.smtp import SmtpRelay
 from mailraft.gateway.queue.handler import QueuePolicy
+from mailraft.wire.submissions import LOAD_TEST_DOMAIN
 from scripted_relay import run_relay, wait_until
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
@@ -95,6 +96,22 @@ async def test_a_different_message_is_not_suppressed(
             await gateway.send(add_hop(number, message), user.address)
         assert gateway.count("redirect") == 2
     assert await user.count_messages() == {}
+
+
+async def test_the_mail_of_a_load_test_is_not_redirected(
+    shared_node: str, store: AsyncClient
+) -> None:
+    """The account keeps the message, although the gateway has a relay."""
+    user = User(store)
+    user.name = f"load-0@{LOAD_TEST_DOMAIN}"
+    await store.create_account(user.name)
+    await user.save('redirect "archive@example.com";')
+    async with run_filtering_gateway(shared_node, relay=RecordingRelay()) as gateway:
+        assert await gateway.send(make_message(), user.name) == [DELIVERED]
+        assert gateway.count("redirect") == 0
+    assert await user.count_messages() == {"INBOX": 1}
+    [failure] = await user.read_errors()
+    assert "must not leave the cluster" in failure
 
 
 async def test_concurrent_copies_are_redirected_once(shared_node: str, store: AsyncClient) -> None:
