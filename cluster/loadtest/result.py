@@ -94,10 +94,12 @@ class LoadTestResult:
             "history": statistics.history,
         }
 
-    def annotate_report(self, page: str) -> str:
+    def annotate_report(self, page: str, *, is_partial: bool = False) -> str:
         """Add the verdict to Locust's HTML report, which knows nothing of the final check."""
         problems = self.list_problems()
         lines = [*self.summarize(), *(f"Problem: {each}." for each in problems)]
+        if is_partial:
+            lines.append("The tables below begin at the last start or reset on the web page.")
         items = "".join(f"<li>{html.escape(each)}</li>" for each in lines)
         verdict = (
             '<section style="max-width: 1150px; margin: 2em auto">'

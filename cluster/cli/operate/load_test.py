@@ -7,6 +7,7 @@ import importlib.util
 import math
 import os
 import re
+import tempfile
 from dataclasses import asdict
 from pathlib import Path
 from typing import Annotated, Any, Final
@@ -195,6 +196,8 @@ def load_test(
         agents = expect_workers if master else processes
         if users < agents and not worker:
             raise SettingsError(f"--users must be at least the number of processes, {agents}")
+        if not worker:
+            _check_report_directory(report or Path.cwd())
         _require_locust()
         if worker:
             from mailraft.cluster.loadtest.runner import workers
@@ -264,6 +267,18 @@ def _check_options(context: typer.Context) -> None:
     plans.parse_mix(values["mix"])
     plans.parse_read_level(values["read_consistency"])
     plans.parse_write_level(values["write_consistency"])
+
+
+def _check_report_directory(directory: Path) -> None:
+    """Refuse an unwritable directory before the accounts are created, which can take minutes."""
+    try:
+        existing = next(each for each in (directory, *directory.parents) if each.exists())
+        tempfile.TemporaryFile(dir=existing).close()
+    except OSError as error:
+        raise SettingsError(
+            f"cannot write the report to {directory}: {error.strerror}",
+            "choose another directory with --report",
+        ) from None
 
 
 def _format_option(name: str) -> str:

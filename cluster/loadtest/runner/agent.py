@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import asdict
@@ -52,7 +53,8 @@ class LoadAgent:
         """Offer this process to the coordinator."""
         self._runner.register_message(environment.PREPARE, self._on_prepare)
         self._runner.register_message(environment.FINISH, self._on_finish)
-        self._runner.send_message(environment.JOINED, {"version": version("mailraft")})
+        identity = {"version": version("mailraft"), "pid": os.getpid()}
+        self._runner.send_message(environment.JOINED, identity)
         self._runner.greenlet.spawn(self._report_periodically)
 
     def abort(self, reason: str) -> None:

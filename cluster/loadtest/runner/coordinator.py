@@ -149,7 +149,8 @@ class LoadCoordinator:
         driver.kill()
         log.info("Stopping the users and checking the stored mail. Ctrl-C skips the check.")
         self._signals.count = max(self._signals.count, 1)
-        while self._roster.is_waiting_for(environment.STOPPED):
+        # Waiting for a dead worker would count as run time, and lower the reported rate.
+        while self._roster.is_waiting_for(environment.STOPPED, self._children.list_exited_pids()):
             reporter.poll()
             gevent.sleep(environment.POLL_INTERVAL_S)
             self._roster.detect_lost_agents()

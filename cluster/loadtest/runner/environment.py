@@ -101,7 +101,7 @@ def report_to_locust(environment: Environment, sample: RequestSample) -> None:
     environment.events.request.fire(
         request_type="grpc",
         name=sample.name,
-        response_time=sample.latency_ms,
+        response_time=round(sample.latency_ms, 2),  # Some of Locust's tables print all digits.
         response_length=sample.size_bytes,
         exception=sample.failure_reason or None,
     )

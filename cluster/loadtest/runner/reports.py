@@ -63,9 +63,12 @@ class LoadReporter:
 
     def write_result(self) -> None:
         """Write the final files. A failure becomes a problem of the result."""
+        locust = self._runner.environment
+        count = self._result.statistics.total.count
+        is_partial = locust.web_ui is not None and locust.stats.num_requests < count
         try:
-            page = get_html_report(self._runner.environment, show_download_link=False)
-            self._write("report.html", self._result.annotate_report(page))
+            page = get_html_report(locust, show_download_link=False)
+            self._write("report.html", self._result.annotate_report(page, is_partial=is_partial))
             self._write("result.json", json.dumps(self._result.to_json(), indent=1))
         except OSError as error:
             self._result.errors.append(f"cannot write to {self._directory}: {error.strerror}")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from collections.abc import Container
 from dataclasses import dataclass, field
 from importlib.metadata import version
 from typing import Any
@@ -19,6 +20,7 @@ from mailraft.cluster.loadtest.statistics import SampleBatch
 @dataclass(slots=True)
 class AgentStatus:
     index: int
+    pid: int
     last_heard_s: float = field(default_factory=time.monotonic)
     reported: set[str] = field(default_factory=set)  # These are the types of its messages.
     is_lost: bool = False
@@ -48,11 +50,12 @@ class AgentRoster:
         for name, agent in self.agents.items():
             self._runner.send_message(kind, data | {"index": agent.index}, name)
 
-    def is_waiting_for(self, kind: str) -> bool:
+    def is_waiting_for(self, kind: str, exited_pids: Container[int] = ()) -> bool:
         """Return whether an agent that is still working has yet to send a message of this type."""
         return any(
             not agent.is_lost and agent.reported.isdisjoint((kind, environment.DONE))
             for agent in self.agents.values()
+            if agent.pid not in exited_pids
         )
 
     def detect_lost_agents(self) -> None:
@@ -68,7 +71,7 @@ class AgentRoster:
         elif msg.data["version"] != version("mailraft"):
             self._add_error(f"the worker {msg.node_id} runs another version: {msg.data['version']}")
         else:
-            self.agents[msg.node_id] = AgentStatus(len(self.agents))
+            self.agents[msg.node_id] = AgentStatus(len(self.agents), msg.data["pid"])
 
     def _on_report(self, msg: Message, **_: object) -> None:
         agent = self.agents.get(msg.node_id)

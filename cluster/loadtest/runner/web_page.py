@@ -7,6 +7,7 @@ from urllib.parse import urlsplit
 import flask
 from gevent.pywsgi import WSGIServer
 from locust.env import Environment
+from locust.runners import STATE_CLEANUP, STATE_RUNNING, STATE_STOPPING
 
 from mailraft.cluster.control.topology.addresses import is_loopback
 from mailraft.cluster.errors import ListenError
@@ -21,6 +22,7 @@ class LocustWebPage:
         app = locust.create_web_ui(host, port, delayed_start=True).app
         assert app is not None
         app.before_request(self._check_request)
+        app.after_request(_hide_stopping_state)
         try:
             self.server = WSGIServer((host, port), app, log=None)
             self.server.init_socket()
@@ -44,6 +46,19 @@ class LocustWebPage:
             message = f"The accounts are on {host}. Restart with --host to test another cluster."
             return flask.jsonify(success=False, message=message, host=host)
         return None
+
+
+def _hide_stopping_state(response: flask.Response) -> flask.Response:
+    """Report the load as running until it has stopped.
+
+    The page stops polling when it sees a state in between, and then never offers a new test.
+    """
+    if flask.request.path != "/stats/requests" or not response.is_json:
+        return response
+    report = response.get_json()
+    if report.get("state") not in (STATE_CLEANUP, STATE_STOPPING):
+        return response
+    return flask.jsonify(report | {"state": STATE_RUNNING})
 
 
 def _join_address(host: str, port: int) -> str:

@@ -36,6 +36,9 @@ class WorkerProcesses:
     def list_exit_codes(self) -> list[int]:
         return [code for each in self._children if (code := each.poll()) is not None]
 
+    def list_exited_pids(self) -> list[int]:
+        return [each.pid for each in self._children if each.poll() is not None]
+
     def terminate(self) -> None:
         for each in self._children:
             each.terminate()

@@ -26,6 +26,7 @@ from mailraft.v1 import common_pb2 as pb
         ("--processes 0", "at least 1"),
         ("--users 1 --processes 2", "number of processes"),
         ("--clean-up ''", "ID of a run"),
+        ("--report /dev/null/report", "Not a directory"),
     ],
 )
 def test_an_error_names_its_cause(options, cause, monkeypatch):
