@@ -54,6 +54,7 @@ else:
     _Interceptor = grpc.aio.ServerInterceptor
 
 _API = "/mailraft.v1."
+_TRACKED_PEERS_MAX = 4_096
 # These exceptions end a call that was aborted or that the caller cancelled.
 _CALL_ENDED = (grpc.aio.BaseError, asyncio.CancelledError, GeneratorExit)
 # A call that fails with one of these codes may have taken effect.
@@ -168,6 +169,8 @@ class _InterceptedMethod:
         is_for_services = Role.SERVICE in access.TABLE.get(path, ())
         is_unary_api = self._admission is not None and not self._streaming
         self._is_sheddable = is_unary_api and is_for_services
+        # Reading the caller's certificate instead would be a large part of a rejection's cost.
+        self._unread_by_peer: dict[str, overload.CallBacklog] = {}
         make = (
             grpc.stream_stream_rpc_method_handler
             if handler.response_streaming
@@ -186,20 +189,24 @@ class _InterceptedMethod:
         now_s = time.monotonic()
         if not (self._is_sheddable and server.overload.is_overloaded(now_s)):
             return None
-        try:
-            usage = server.callers.get_usage(access.authenticate(context))
-        except errors.MailraftError:
-            return None  # `_admit` reports this error and writes its audit entry.
-        delay_s = queued_s + self._get_unread(usage).measure_delay_s(now_s)
+        delay_s = queued_s
+        if unread := self._unread_by_peer.get(context.peer()):
+            delay_s = max(delay_s, unread.measure_delay_s(now_s))
         if delay_s <= overload.DELAY_MAX_FRACTION * overload.find_budget_s(context):
             return None
         # With a rounded delay, the status is nearly always in the cache.
-        status = overload.encode_shed_status(round(compute_retry_delay_ms(delay_s), -1))
+        status = overload.encode_shed_status(round(compute_retry_delay_ms(delay_s), -2))
         server.end(ServedCall(self._name, code=status.code.name))
         return status
 
-    def _get_unread(self, usage: CallerUsage | None) -> overload.CallBacklog:
-        return (usage or self._server.callers).unread[self._path]
+    def _find_unread(self, context: Any, usage: CallerUsage | None) -> overload.CallBacklog:
+        """Return the backlog of a caller, and remember it for the connection's later calls."""
+        unread = (usage or self._server.callers).unread[self._path]
+        if self._server.overload.is_overloaded(time.monotonic()):
+            if len(self._unread_by_peer) >= _TRACKED_PEERS_MAX:
+                self._unread_by_peer.clear()
+            self._unread_by_peer[context.peer()] = unread
+        return unread
 
     async def _serve_single_response(self, _: object, context: Any) -> Any:
         if not self._is_sheddable:
@@ -367,7 +374,7 @@ class _InterceptedMethod:
         if isinstance(context, tunnel.TunneledCall):
             open_call.hold(len(context.request))
             return context.request
-        unread = self._get_unread(usage)
+        unread = self._find_unread(context, usage)
         unread.add(context, time.monotonic())
         try:
             raw = await self._read_request(context, open_call, usage, bytes_max)

@@ -25,8 +25,9 @@ MISSES_WINDOW_S = 60.0
 # A call that has used this fraction of its time has missed its deadline, or very nearly.
 MISSED_FRACTION = 0.9
 # A call is shed if a queue's delay exceeds this fraction of its time. The delay is that of earlier
-# calls, and at n times the capacity the new call would wait n times as long, in each of two queues.
-DELAY_MAX_FRACTION = 0.125
+# calls, and at n times the capacity the new call would wait n times as long. A lower limit would
+# shrink the batches, and with them the capacity.
+DELAY_MAX_FRACTION = 0.25
 # Fewer calls may be slow for reasons of their own, and a node needs them to form batches.
 BACKLOG_MIN = 8
 

@@ -22,7 +22,7 @@ from mailraft.wire.server.overload import BACKLOG_MIN, MISSES_MIN, MISSES_WINDOW
 
 DEADLINE_S = 20.0
 LONG_DEADLINE_S = 60.0
-DELAY_S = 3.0  # This is too long for the first deadline, but not for the second.
+DELAY_S = 5.0  # This is too long for the first deadline, but not for the second.
 
 
 class SlowRouter:
