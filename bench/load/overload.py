@@ -1,7 +1,8 @@
 """Measure a cluster's capacity, and then offer from a quarter to twice of it in an open loop.
 
-The cluster runs on one core and the load generator on another. The exit status is 1 if the
-generator does not reach a rate, if the rate of successful calls collapses, or if mail is lost.
+The nodes and the gateway run on one core, and the router and the load generator on another. The
+exit status is 1 if the generator does not reach a rate, if the rate of successful calls collapses,
+or if mail is lost.
 """
 
 from __future__ import annotations
@@ -12,12 +13,14 @@ import math
 import os
 import sys
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
 from bench import figures
 from bench.load import command
+from mailraft.cluster.local.cluster import LocalCluster
 
 FACTORS = (0.25, 0.5, 0.75, 1.0, 1.5, 2.0)
 STEP_S = 25.0
@@ -109,6 +112,7 @@ class OverloadSeries:
     def __init__(self, options: argparse.Namespace, data: Path, reports: Path) -> None:
         self._seconds: float = options.seconds
         self._deadline_s: float = options.deadline
+        self._is_one_core: bool = options.one_core
         self._data = data
         self._reports = reports
         self._cores = sorted(os.sched_getaffinity(0))
@@ -152,10 +156,19 @@ class OverloadSeries:
         os.sched_setaffinity(0, [self._cores[0]])
         async with command.start_cluster(self._data / name) as cluster:
             os.sched_setaffinity(0, [self._cores[-1]])
+            if not self._is_one_core:
+                _move_router(cluster, self._cores[-1])
             async with command.start_load_test(cluster, reports, arguments) as load_test:
                 result = await load_test.wait_for_result(self._seconds + CHECK_DEADLINE_S)
             result["problems"] += command.list_exits(cluster)
         return result
+
+
+def _move_router(cluster: LocalCluster, core: int) -> None:
+    [router] = [each for each in cluster.children() if each.name == "router"]
+    for thread in Path(f"/proc/{router.pid}/task").iterdir():
+        with suppress(ProcessLookupError):  # The thread may have exited.
+            os.sched_setaffinity(int(thread.name), [core])
 
 
 def main(arguments: Sequence[str]) -> int:
@@ -163,6 +176,9 @@ def main(arguments: Sequence[str]) -> int:
     parser.add_argument("--seconds", type=float, default=STEP_S, help="duration of each step")
     parser.add_argument("--deadline", type=float, default=DEADLINE_S, help="seconds for each call")
     parser.add_argument("--quick", action="store_true", help="offer only twice the capacity")
+    parser.add_argument(
+        "--one-core", action="store_true", help="saturate the router too, on the core of the nodes"
+    )
     options = parser.parse_args(arguments)
     if not 0 < options.deadline < options.seconds:
         parser.error("--deadline must be positive and less than --seconds")
@@ -177,6 +193,6 @@ def main(arguments: Sequence[str]) -> int:
     except command.LoadBenchmarkError as error:
         print(f"error: {error}", file=sys.stderr)
         return 1
-    if not options.quick:
+    if not (options.quick or options.one_core):
         figures.write("overload", [provenance, "", *lines])
     return 0

@@ -192,7 +192,7 @@ class _InterceptedMethod:
         delay_s = queued_s
         if unread := self._unread_by_peer.get(context.peer()):
             delay_s = max(delay_s, unread.measure_delay_s(now_s))
-        if delay_s <= overload.DELAY_MAX_FRACTION * overload.find_budget_s(context):
+        if delay_s <= overload.UNREAD_DELAY_MAX_FRACTION * overload.find_budget_s(context):
             return None
         # With a rounded delay, the status is nearly always in the cache.
         status = overload.encode_shed_status(round(compute_retry_delay_ms(delay_s), -2))

@@ -28,6 +28,8 @@ MISSED_FRACTION = 0.9
 # calls, and at n times the capacity the new call would wait n times as long. A lower limit would
 # shrink the batches, and with them the capacity.
 DELAY_MAX_FRACTION = 0.25
+# A request that has not been read joins no batch, so that queue has a lower limit.
+UNREAD_DELAY_MAX_FRACTION = 0.125
 # Fewer calls may be slow for reasons of their own, and a node needs them to form batches.
 BACKLOG_MIN = 8
 
