@@ -22,7 +22,7 @@ from bench import figures
 from bench.load import command
 from mailraft.cluster.local.cluster import LocalCluster
 
-FACTORS = (0.25, 0.5, 0.75, 1.0, 1.5, 2.0)
+FACTORS = (0.25, 0.5, 1.0, 1.5, 2.0)
 STEP_S = 25.0
 DEADLINE_S = 2.0
 CAPACITY_USERS = 128

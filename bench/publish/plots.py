@@ -61,7 +61,7 @@ def draw(result: RecordedResult) -> str:
         "tradeoffs": ("The median latency of each consistency level, ms", _draw_levels),
         "growth": ("A cluster grows from one node to five", _draw_growth),
         "load": ("A load test while the cluster changes", _draw_load),
-        "overload": ("A cluster on one core, at up to twice its capacity", _draw_overload),
+        "overload": ("Three nodes on one core, at up to twice their capacity", _draw_overload),
     }[result.name]
     output = io.StringIO()
     with style.context(STYLE, after_reset=True):
