@@ -94,6 +94,7 @@ ARGUMENTS = {
     "rebalance limit": "3",
     "job cancel": "j1",
     "check perf": "",
+    "load-test": "",
     "check repair": "",
     "clock rewind": "",
     "index rebuild": "",

@@ -285,7 +285,7 @@ async def test_trimmed_changes_do_not_weaken_session_reads(monkeypatch: pytest.M
         def gone(*_: object, **_options: object) -> None:
             raise MailstoreError(error_pb2.ERROR_REASON_STATE_TOO_OLD, "trimmed")
 
-        monkeypatch.setattr(node_changes, "list_changes", gone)
+        monkeypatch.setattr(node_changes, "scan_records", gone)
         with pytest.raises(errors.StateTooOldError):
             await mail.list_changes(ALICE, state)
         options = calls.build_read_options(ALICE, mail.session, {}, {})
