@@ -37,6 +37,7 @@ from mailraft.cluster.loadtest import plan as plans
 from mailraft.cluster.loadtest.accounts import delete_accounts, find_accounts
 from mailraft.cluster.loadtest.connection import LoadTarget, StubConnection
 from mailraft.cluster.loadtest.result import LoadTestResult
+from mailraft.common import file_status
 from mailraft.wire.credentials import Credentials
 
 _DEFAULTS: Final = plans.LoadPlan()
@@ -272,7 +273,7 @@ def _check_options(context: typer.Context) -> None:
 def _check_report_directory(directory: Path) -> None:
     """Refuse an unwritable directory before the accounts are created, which can take minutes."""
     try:
-        existing = next(each for each in (directory, *directory.parents) if each.exists())
+        existing = next(filter(file_status.exists, (directory, *directory.parents)))
         tempfile.TemporaryFile(dir=existing).close()
     except OSError as error:
         raise SettingsError(
