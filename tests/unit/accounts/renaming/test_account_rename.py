@@ -72,6 +72,7 @@ async def test_mail_and_logins_reach_the_owner_at_every_step(site):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("level", [4, 5])
+@pytest.mark.timeout(300)  # It renames one account for each write of a rename.
 async def test_a_killed_rename_resumes(tmp_path, monkeypatch, level):
     """Wherever the first run is killed, the second carries over all mail and settings once."""
     async with open_site(tmp_path, monkeypatch, level) as site:
