@@ -24,7 +24,7 @@ from mailraft.router.core.map_refresh import (
 )
 from mailraft.router.core.table import WrongClusterError
 from mailraft.v1 import cluster_pb2
-from mailraft.wire import errors
+from mailraft.wire import errors, feature_levels
 from mailraft.wire.metadata import EPOCH_KEY
 
 Result = TypeVar("Result")
@@ -116,6 +116,13 @@ class AsyncClusterView:
         self._start_refresh()
         if self._refreshing is not None:
             await asyncio.wait((self._refreshing,), timeout=timeout_s)
+
+    async def require_feature_level(self, needed: int) -> None:
+        """Raise FeatureNotEnabledError if the level is not enabled, even after a refresh."""
+        if self.table.topology.feature_level < needed:
+            await self.refresh()  # The upgrade may have been finalized a moment ago.
+        enabled = self.table.topology.feature_level or feature_levels.FIRST
+        feature_levels.require(needed, enabled)
 
     def observe_epoch(self, epoch: int) -> None:
         """Start a background refresh if a response reports a newer epoch than that of the local

@@ -43,10 +43,8 @@ async def watch_feed(
     dispatcher: Dispatcher, request: pb.WatchFeedRequest
 ) -> AsyncGenerator[pb.WatchFeedResponse, None]:
     """Yield the responses of WatchFeed for the current caller."""
-    if dispatcher.table.topology.feature_level < feature_levels.FEED:
-        await dispatcher.nodes.refresh()
+    await dispatcher.nodes.require_feature_level(feature_levels.FEED)
     topology = dispatcher.table.topology
-    feature_levels.require(feature_levels.FEED, topology.feature_level or feature_levels.FIRST)
     digest = feed.EventFilter(request.filter, access.get_scope()).compute_digest()
     slots = compute_partition_slots(request.partition, request.partition_count)
     cursor = FeedCursor.parse(request.cursor, topology.cluster_id, digest, slots)

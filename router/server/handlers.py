@@ -86,8 +86,7 @@ def make_gateway_handler(
 
     async def call(request: Message, context: Context) -> Message:
         check_account(context, request)
-        level = dispatcher.table.topology.feature_level or feature_levels.FIRST
-        feature_levels.require(feature_levels.GATEWAY_CALLS, level)
+        await dispatcher.nodes.require_feature_level(feature_levels.GATEWAY_CALLS)
         remaining_s = context.time_remaining()
         if remaining_s is None and (method.mutation or method.duration is Duration.LONG):
             remaining_s = limits.DEADLINE_MAX_MS / 1000

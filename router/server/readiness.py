@@ -43,5 +43,11 @@ class NodeContact:
         assert isinstance(response, cluster_pb2.GetClusterMapResponse)
         if response.map.cluster_id != table.topology.cluster_id:
             return False
+        # With an outdated feature level, a ready server would refuse calls that the cluster serves.
+        if response.map.epoch > table.epoch:
+            try:
+                await self._nodes.install(response.map)
+            except ValueError:
+                return False
         self.is_established = True  # Readiness need not wait for another node that hangs.
         return True

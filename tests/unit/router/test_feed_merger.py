@@ -3,14 +3,13 @@
 import asyncio
 import itertools
 from contextlib import aclosing
-from types import SimpleNamespace
 from unittest import mock
 
 import pytest
 
 from mailraft.cluster.control.topology import mapfile
+from mailraft.router.aio.nodes import AsyncClusterView
 from mailraft.router.core.feed_cursor import FeedCursor, compute_partition_slots
-from mailraft.router.core.table import RoutingTable
 from mailraft.router.server import feed
 from mailraft.v1 import cluster_pb2
 from mailraft.v1 import feed_pb2 as pb
@@ -69,8 +68,9 @@ class ScriptedShards:
 
     def __init__(self):
         node = cluster_pb2.Node(id=1, name="n1", address="127.0.0.1:1", weight_milli=1000)
-        self.table = RoutingTable(mapfile.make([node], 2))
-        self.nodes = SimpleNamespace(refresh=mock.AsyncMock())
+        self.nodes = AsyncClusterView(mapfile.make([node], 2), mock.Mock())
+        self.nodes.refresh = mock.AsyncMock()
+        self.table = self.nodes.table
         self.down = set()
         self.pages = 3
         self.sent = 0
