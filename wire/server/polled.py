@@ -33,6 +33,7 @@ from mailraft.wire.credentials import Options
 from mailraft.wire.server.call_stats import to_error
 from mailraft.wire.server.incoming import drain, read_raw_requests
 from mailraft.wire.server.interceptor import Handler, Interceptor
+from mailraft.wire.server.overload import OverloadDetector
 
 cygrpc = importlib.import_module("grpc._cython.cygrpc")  # The module has no type stubs.
 
@@ -42,6 +43,9 @@ PENDING_ACCEPTS = 64
 # An event resumes one task, so the first limit also bounds the work of the next iteration.
 EVENTS_MAX = 128
 POLL_MAX_S = 0.005
+# A tunnel sends at most one request per iteration. Under overload, long iterations would spend the
+# time on new calls while the admitted ones expire in its queue, which is a receive livelock.
+OVERLOADED_EVENTS_MAX = 16
 # A stopping server waits this long for its cancelled handlers to return.
 CLEANUP_MAX_S = 1.0
 
@@ -68,7 +72,8 @@ class _Poller:
     events in order.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, overload: OverloadDetector) -> None:
+        self._overload = overload
         self.queue = cygrpc.CompletionQueue()
         self._loop = asyncio.get_running_loop()
         self._thread_turn = threading.Lock()  # The event loop releases it when the queue is empty.
@@ -107,12 +112,14 @@ class _Poller:
             self._busy_since_s = None
             self._thread_turn.release()
             return
+        now_s = time.monotonic()
         if self._busy_since_s is None:
-            self._busy_since_s = time.monotonic()
-        deadline_s = time.monotonic() + POLL_MAX_S
+            self._busy_since_s = now_s
+        deadline_s = now_s + POLL_MAX_S
+        events_max = OVERLOADED_EVENTS_MAX if self._overload.is_overloaded(now_s) else EVENTS_MAX
         try:
             event.tag(event)
-            for _ in range(EVENTS_MAX - 1):
+            for _ in range(events_max - 1):
                 event = self.queue.poll(0)
                 if event.completion_type in (_QUEUE_EMPTY, _QUEUE_CLOSED):
                     self._busy_since_s = None
@@ -322,7 +329,7 @@ class PolledServer(grpc.aio.Server):
         self._interceptor = interceptor
         self._services: list[Any] = []
         self._calls: dict[asyncio.Task[None], _PolledCall] = {}
-        self._poller = _Poller()
+        self._poller = _Poller(interceptor.overload)
         self._server = cygrpc.Server(tuple(options), False)  # The server does not use xDS.
         self._server.register_completion_queue(self._poller.queue)
         self._is_started = False
