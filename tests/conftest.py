@@ -65,6 +65,19 @@ def pytest_collection_finish() -> None:
 
 
 @pytest.hookimpl(wrapper=True)
+def pytest_timeout_set_timer():
+    """Repeat the signal of a timeout until the test ends.
+
+    An event loop swallows the exception if it is raised in a callback or a background task. The
+    test would then wait forever.
+    """
+    result = yield
+    timeout_s, _ = signal.getitimer(signal.ITIMER_REAL)
+    signal.setitimer(signal.ITIMER_REAL, timeout_s, timeout_s)
+    return result
+
+
+@pytest.hookimpl(wrapper=True)
 def pytest_runtest_makereport():
     """Fail a skipped test where skips are forbidden, so that CI cannot lose tests unnoticed."""
     return _fail_if_skipped((yield))
