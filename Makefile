@@ -79,7 +79,7 @@ SUITE_TARGET = $(filter $(SUITE) test-$(SUITE),$(COMMIT_SUITES) $(NIGHTLY_SUITES
 	test-commit test-nightly test-release test-slice test-all)
 
 .PHONY: test
-test: $(VENV) ## run the fast tests (about 5 minutes on two cores; needs no root), or SUITE=name
+test: $(VENV) ## run the fast tests (about 13 minutes on two 2 GHz cores; needs no root), or SUITE=name
 ifeq ($(SUITE),)
 	@$(call run_tests,not slow)
 else ifeq ($(words $(SUITE)) $(words $(SUITE_TARGET)),1 1)
