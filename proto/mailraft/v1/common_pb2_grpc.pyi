@@ -22,7 +22,7 @@ Conventions of the package:
   original response, so it is always safe to retry after a timeout. The same ID with different
   content fails with REQUEST_ID_REUSED, and an ID from before the window fails with
   REQUEST_ID_TOO_OLD. An account that is deleted and created again does not inherit the request
-  IDs of its predecessor, except those of CreateAccount and DeleteAccount.
+  IDs of its predecessor, except those of CreateAccount, DeleteAccount and SendMessage.
 * A unary call without a deadline receives a deadline of 10 seconds, of 60 seconds in
   QueryService, or of 300 seconds if it stores more than 3 MiB. Streams have no default deadline.
 * Pagination: a `page_size` of 0 selects the default, which is 100 unless stated otherwise. A
