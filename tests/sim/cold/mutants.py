@@ -231,11 +231,13 @@ MUTANTS = (
         ),
     ),
     # ---- backups
+    # The node and the backup command each prevent this on their own.
     _define(
         "a backup silently omits the bodies of a lost pack",
         ViolationKind.DETECTED_BAD_BACKUP,
         "damaged pack",
         ("node.admin.backup_source", "if not self._skip_lost:", "if False:"),
+        ("cluster.backup.create", "if writer.missing_bodies and ", "if False and "),
     ),
     _define(
         "the replay of an archived move deletes the body",
