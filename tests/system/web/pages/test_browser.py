@@ -369,7 +369,8 @@ def test_an_international_domain(user):
     user.inspect("out of office of a team")
     user.follow("Mail client setup")
     user.inspect("international client")
-    assert count_messages(user, user.read("dd code"), f"Shared/info@{domain}/INBOX") == 1
+    user_name = user.read("dt:text-is('User name') + dd code")
+    assert count_messages(user, user_name, f"Shared/info@{domain}/INBOX") == 1
 
 
 @pytest.mark.parametrize(("nodes", "shards"), [(6, 48), (100, 1024)])
