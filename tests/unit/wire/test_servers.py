@@ -386,10 +386,13 @@ def test_the_locked_grpcio_uses_the_polled_server():
 
 ABANDON_SERVERS = """
 import asyncio, gc
+from mailraft.wire.server.interceptor import Interceptor
+from mailraft.wire.server.rate_limits import CallerLimiter, CallerLimits
 from mailraft.wire.server.polled import PolledServer
 
 async def main():
-    servers = [PolledServer([], None) for _ in range(3)]
+    interceptor = Interceptor(lambda _: None, CallerLimiter(CallerLimits()))
+    servers = [PolledServer([], interceptor) for _ in range(3)]
     for server in servers:
         server.add_insecure_port("127.0.0.1:0")
     await servers[0].start()
