@@ -9,7 +9,8 @@ from __future__ import annotations
 
 import asyncio
 import random
-from collections.abc import Mapping
+import time
+from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
@@ -32,6 +33,9 @@ from mailraft.wire.addresses import have_same_domain
 
 _ATTEMPTS_MAX: Final = 100
 _BACKOFF_STEP_S: Final = 0.02
+# This outlasts the freeze that a killed rename leaves behind.
+FROZEN_WAIT_MAX_S = 60.0
+FROZEN_POLL_S = 0.5
 
 
 async def copy_grants(
@@ -77,7 +81,23 @@ async def transfer_rights(client: AsyncClient, account: Account, mark: CopyMark)
             for owner_id in (await records.read_records(client, account.account_id)).pointers
         ]
     if steps:
-        await run_concurrently(steps, CONCURRENT_ACCOUNTS_MAX)
+        retried_steps = [partial(_retry_while_frozen, each) for each in steps]
+        await run_concurrently(retried_steps, CONCURRENT_ACCOUNTS_MAX)
+
+
+async def _retry_while_frozen(step: Callable[[], Awaitable[None]]) -> None:
+    """Repeat a step that writes to another account, which its own rename may have frozen.
+
+    Two renames cannot wait for each other, because a rename holds no freeze after its commit point.
+    """
+    deadline_s = time.monotonic() + FROZEN_WAIT_MAX_S
+    while True:
+        try:
+            return await step()
+        except errors.OverloadedError:
+            if time.monotonic() >= deadline_s:
+                raise
+        await asyncio.sleep(FROZEN_POLL_S)
 
 
 async def _redirect_grantee(

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from mailraft.accounts.renaming import domains
+from mailraft.accounts.renaming import domains, rights
 from mailraft.accounts.renaming.account import AccountRename
 from mailraft.accounts.shares.senders import list_delegated_senders
+from mailraft.wire import errors
 from renamed_site import KilledError, run_intercepted
 from sharing_steps import create_group, list_visible, open_acl, open_shares, share
 
@@ -44,6 +45,38 @@ async def test_a_domain_rename_moves_owners_grantees_and_groups(client, monkeypa
     assert await list_visible(client, "ann@new.test") == {"bob@new.test/INBOX": "lrs"} | public
     assert await list_visible(client, "bob@new.test") == {"ann@new.test/INBOX": "lr"} | public
     assert await list_delegated_senders(client, "ann@new.test") == {"bob@new.test", "cat@new.test"}
+
+
+@pytest.mark.parametrize(("renamed", "frozen"), [(ANN, BOB), (BOB, ANN)])
+async def test_a_rename_waits_for_a_frozen_owner_or_grantee(client, monkeypatch, renamed, frozen):
+    """In a domain rename, the other side of a grant is often in its own last round."""
+    monkeypatch.setattr(rights, "FROZEN_POLL_S", 0)
+    await share(client, ANN, "bob")
+    await client.update_account(frozen, freeze_ms=60_000)
+    writes = []
+
+    async def thaw_before_the_third_write(request):
+        if hasattr(request, "write_options") and getattr(request, "account_id", "") == frozen:
+            writes.append(request)
+            if len(writes) == 3:
+                await client.update_account(frozen, freeze_ms=0)
+
+    rename = AccountRename(client, renamed, "new@old.test")
+    await run_intercepted(rename.run(keep_old_address=False), thaw_before_the_third_write)
+    owner, grantee = ("new@old.test" if each == renamed else each for each in (ANN, BOB))
+    assert await list_visible(client, grantee) == {f"{owner}/INBOX": "lr"}
+
+
+async def test_the_wait_for_a_frozen_grantee_is_bounded(client, monkeypatch):
+    """The rename names the cause, and a later run completes it."""
+    monkeypatch.setattr(rights, "FROZEN_WAIT_MAX_S", 0)
+    await share(client, ANN, "bob")
+    await client.update_account(BOB, freeze_ms=60_000)
+    with pytest.raises(errors.OverloadedError, match="frozen"):
+        await AccountRename(client, ANN, "amy@old.test").run()
+    await client.update_account(BOB, freeze_ms=0)
+    await AccountRename(client, ANN, "amy@old.test").run(keep_old_address=False)
+    assert await list_visible(client, BOB) == {"amy@old.test/INBOX": "lr"}
 
 
 async def test_a_revocation_wins_against_the_renewal_of_a_grant(client):
