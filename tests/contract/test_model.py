@@ -84,12 +84,17 @@ BATCH_SIZE_MAX = 4
 class MailMachine(RuleBasedStateMachine):
     """A Hypothesis state machine that sends calls in batches and checks each against the model."""
 
+    # The state machine rejects a predecessor's request ID, and a leader then proposes a substitute.
+    replaces_request_ids = False
+
     def __init__(self) -> None:
         super().__init__()
         self.mail: Driver = self.make()
         self.model = MailModel()
         self.pending: list[Call] = []
         self.stored_replies: dict[tuple[bytes, str], tuple[object, Outcome]] = {}
+        # This is the incarnation of the account in which each reply was stored.
+        self.reply_incarnations: dict[tuple[bytes, str], int] = {}
         self.contents: dict[tuple[str, int, int], tuple[str, bytes]] = {}
         self.uid_next: dict[tuple[str, int], int] = {}
         self.uploaded: list[str] = []  # Every blob id that an upload has produced.
@@ -303,6 +308,18 @@ class MailMachine(RuleBasedStateMachine):
         """Return the rejections that a call may get if another call has used its request id."""
         return [RejectedCall("REQUEST_ID_REUSED")]
 
+    def get_incarnation(self, account: str) -> int:
+        """Return the incarnation of an account in the model, or 0 if it does not exist."""
+        found = self.model.accounts.get(account)
+        return found.incarnation if found else 0
+
+    def was_used_by_predecessor(self, request: bytes, account: str, call: Call) -> bool:
+        """Return whether a call has a request ID that the recreated account has not inherited."""
+        current = self.get_incarnation(account)
+        if not request or not current or isinstance(call, CreateAccount | DeleteAccount):
+            return False
+        return self.reply_incarnations.get((request, account), current) != current
+
     def check_one(
         self,
         account: str,
@@ -315,6 +332,11 @@ class MailMachine(RuleBasedStateMachine):
         # Uploads are idempotent through their own state, not through stored replies.
         if isinstance(call, _UPLOAD_CALLS):
             request = b""
+        if self.was_used_by_predecessor(request, account, call):
+            if not self.replaces_request_ids:
+                assert outcome == RejectedCall("REQUEST_ID_REUSED"), call
+                return
+            request += self.get_incarnation(account).to_bytes(8)
         known = self.stored_replies.get((request, account)) if request else None
         if known is not None:
             assert outcome in ([known[1]] if known[0] == content else self.list_reuse_errors(call))
@@ -338,6 +360,7 @@ class MailMachine(RuleBasedStateMachine):
         if account in self.model.accounts:
             assert outcome.state.modseq == self.model.accounts[account].modseq
         self.stored_replies[request, account] = (content, outcome)
+        self.reply_incarnations[request, account] = self.get_incarnation(account)
         if isinstance(call, _UPLOAD_CALLS) and outcome.blob:
             self.model.accounts[account].uploads.record_blob(call.request, outcome.blob)
             self.uploaded.append(outcome.blob)
@@ -420,3 +443,22 @@ class MailMachine(RuleBasedStateMachine):
 # The 6,000 steps can exceed the default timeout on a busy machine.
 TestMailModel = pytest.mark.slow(pytest.mark.timeout(240)(MailMachine.TestCase))
 TestMailModel.settings = settings(max_examples=150, stateful_step_count=40, deadline=None)
+
+
+def reuse_ids_in_a_recreated_account(machine: MailMachine) -> None:
+    """Check a retry and a reused request ID against the model, which random runs rarely reach."""
+    creation = CreateMailbox("ann", "A", request=request_id(31))
+    deletion = DeleteAccount("ann", force=True, request=request_id(32))
+    reuse = CreateMailbox("ann", "B", request=deletion.request)
+    recreation = CreateAccount("ann")
+    for call in (recreation, creation, deletion, recreation, creation, creation, reuse, deletion):
+        machine.call(call)
+        machine.send(0)
+        machine.store_matches_model()
+
+
+def test_the_state_machine_rejects_the_request_ids_of_a_predecessor() -> None:
+    """The recreated account has only its INBOX."""
+    machine = MailMachine()
+    reuse_ids_in_a_recreated_account(machine)
+    assert len(machine.mail.mailboxes("ann")) == 1

@@ -6,6 +6,7 @@ from collections.abc import Iterator
 
 import pytest
 from hypothesis import HealthCheck, Phase, settings
+from tests.contract.test_model import reuse_ids_in_a_recreated_account
 
 from grpc_driver import GrpcDriver
 from grpc_machine import GrpcMachine
@@ -95,6 +96,13 @@ def test_a_delivery_has_a_result_for_each_recipient(mail: GrpcDriver, alice: str
     assert isinstance(outcome.results[1], Success)
     assert outcome.results[2:] == (RejectedCall("OVER_QUOTA"), RejectedCall("MAILBOX_NOT_FOUND"))
     mail.audit()
+
+
+def test_a_recreated_account_does_not_inherit_request_ids() -> None:
+    """Each of the two IDs takes effect once more, and the repeated deletion has no effect."""
+    machine = NodeMachine()
+    reuse_ids_in_a_recreated_account(machine)
+    assert {each.name for each in machine.mail.mailboxes("ann")} == {"INBOX", "A", "B"}
 
 
 def test_quota_is_exact(mail: GrpcDriver) -> None:

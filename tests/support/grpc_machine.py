@@ -37,6 +37,8 @@ class GrpcMachine(MailMachine):
     Like a client, it reads the change feed from states that it observed earlier.
     """
 
+    replaces_request_ids = True
+
     def __init__(self) -> None:
         super().__init__()
         # For each account incarnation: the observed states and the objects that existed in each.
