@@ -83,8 +83,10 @@ def _upgrade_system(site: Site, host: Machine) -> None:
 
 def _check_services(site: Site, host: Machine) -> None:
     site.wait_until_healthy()
-    pids = [pid for pid, _ in site.list_processes(host.name).values()]
-    assert [host.run(f"readlink /proc/{pid}/exe") for pid in pids] == ["/usr/bin/python3.13\n"] * 3
+    processes = site.list_processes(host.name)
+    assert len(processes) == 4, "a host runs a node, two gateways and the web process"
+    for unit, (pid, _) in processes.items():
+        assert host.run(f"readlink /proc/{pid}/exe") == "/usr/bin/python3.13\n", unit
     assert "core: native" in host.run("mailraft version")
     assert host.run("systemctl --failed --no-legend") == ""
     host.run("fail2ban-client status mailraft")

@@ -293,7 +293,7 @@ def test_upgrade(site: Site) -> None:
     site.follow("## Upgrade with bundles")
     for host in FIRST_HOSTS:
         programs = [program for _, program in site.list_processes(host).values()]
-        assert len(programs) == 3
+        assert len(programs) == 4
         assert all(each.startswith(f"/opt/mailraft-{NEW_VERSION}/") for each in programs)
         site[host].run("mailraft doctor")
     assert site.run("mailraft upgrade status").count(NEW_VERSION) >= len(FIRST_HOSTS)
