@@ -130,4 +130,9 @@ async def test_everything_works_through_one_address(cluster: LocalCluster, tmp_p
             cluster.kill(3)
             assert "does not answer" in await run("check hash", succeeds=False)
             cluster.kill(2)
-            assert "n1" in await run("unsafe recover --dry-run")
+            # If n1 leads every group, nothing is lost until it has stepped down.
+            async with asyncio.timeout(60):
+                plan = await run("unsafe recover --dry-run")
+                while "nothing to recover" in plan:
+                    plan = await run("unsafe recover --dry-run")
+            assert "n1" in plan

@@ -52,12 +52,14 @@ asyncio.run(main())
 """
 DELIVER_OVER_LMTP = """
 import smtplib
-from mailraft.client import Client
+from mailraft.client import Client, Consistency
 
 with Client("router:7400", certs="/certs") as mail, smtplib.LMTP("gateway", 2424, "test") as lmtp:
     mail.create_account("bob@example.org")
     lmtp.sendmail("alice@example.org", ["bob@example.org"], "Subject: hello\\n\\nHello, Bob!\\n")
-    print(len(mail.list_messages("bob@example.org", "INBOX").messages))
+    # The gateway's write is not part of this client's session.
+    inbox = mail.list_messages("bob@example.org", "INBOX", consistency=Consistency.LINEARIZABLE)
+    print(len(inbox.messages))
 """
 
 
