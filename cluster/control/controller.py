@@ -38,7 +38,7 @@ from mailraft.internal.v1 import control_pb2, control_pb2_grpc, meta_pb2
 from mailraft.node.common.background import BackgroundTask, OnFailure
 from mailraft.node.common.interfaces import Peer, View
 from mailraft.node.common.timer import end_sleep
-from mailraft.v1 import cluster_pb2
+from mailraft.v1 import cluster_pb2, job_pb2
 from mailraft.wire import election_timeout, errors
 from mailraft.wire.channels import ChannelCache
 from mailraft.wire.credentials import AnyCredentials
@@ -343,7 +343,7 @@ def _describe_action(action: ControlAction) -> str:
         case StartJobAction(spec, _):
             return f"start job {' '.join(str(spec).split())}"
         case AdvanceJobAction(job, _):
-            return f"job {job.id}: {job.activity or job.state}"
+            return f"job {job.id}: {job.activity or job_pb2.JobState.Name(job.state)}"
         case SetNodeStateAction(node, new_state):
             return f"node {node} {cluster_pb2.NodeState.Name(new_state)}"
         case DescribeNodeAction(node, version, address):
