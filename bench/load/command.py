@@ -18,8 +18,6 @@ from bench import figures
 from bench.harness import READY_DEADLINE_S
 from mailraft.cluster.local.cluster import LocalCluster, LocalOptions
 
-# With the default weights, password hashes and sent mail would use much of the CPU time.
-MIX = "login=0.1,send=0.5"
 STOP_DEADLINE_S = 20.0
 
 
@@ -62,7 +60,7 @@ async def start_load_test(
     """Start the command with the given options, and stop it when the block is left."""
     command = [sys.executable, "-m", "mailraft.cluster.cli", "load-test", "--keep-accounts"]
     command += [f"--server={cluster.router_address}", f"--certs={cluster.certs_folder}"]
-    command += [f"--report={directory}", f"--mix={MIX}"]
+    command += [f"--report={directory}"]
     command += [f"--{name}={value}" for name, value in options.items()]
     with (directory / "load-test.log").open("wb") as log:
         process = await asyncio.create_subprocess_exec(*command, stdout=log, stderr=log)

@@ -22,6 +22,8 @@ from bench import figures
 from bench.load import command
 from mailraft.cluster.local.cluster import LocalCluster
 
+# With the default weights, password hashes and sent mail would use much of the CPU time.
+MIX = "login=0.1,send=0.5"
 FACTORS = (0.25, 0.5, 1.0, 1.5, 2.0)
 STEP_S = 25.0
 DEADLINE_S = 2.0
@@ -151,7 +153,7 @@ class OverloadSeries:
     async def _run_load_test(self, name: str, options: Mapping[str, object]) -> dict[str, Any]:
         reports = self._reports / name
         reports.mkdir()
-        arguments = {**options, "run-time": self._seconds, "accounts": ACCOUNTS}
+        arguments = {**options, "run-time": self._seconds, "accounts": ACCOUNTS, "mix": MIX}
         # A child process and its threads inherit the affinity of the thread that starts it.
         os.sched_setaffinity(0, [self._cores[0]])
         async with command.start_cluster(self._data / name) as cluster:

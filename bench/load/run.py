@@ -20,7 +20,9 @@ from bench.load.report import RECORDED_REQUESTS, LoadBenchmarkReport
 from bench.load.resources import ResourceMonitor
 from mailraft.cluster.ops.operator import AdminClient
 
-# A longer run has more accounts, so that each INBOX ends with about 330 messages.
+# With the default weights, three million requests take about five hours on two cores.
+MIX = "read=85,receive=7,list=4,flag=3,search=1,send=0.1,login=0.02"
+# A longer run has more accounts, so that the size of a mailbox does not depend on its length.
 REQUESTS_PER_ACCOUNT = 1_000
 ACCOUNTS_MIN = 50
 # This is the time for creating the accounts and checking their mail, in addition to the load.
@@ -35,6 +37,7 @@ async def _measure(options: argparse.Namespace, data: Path, reports: Path) -> li
         "requests": options.requests,
         "run-time": options.seconds,
         "users": options.users,
+        "mix": options.mix,
         "processes": processes,
         "accounts": math.ceil(accounts / processes),
     }
@@ -73,6 +76,7 @@ def main(arguments: Sequence[str]) -> int:
     parser.add_argument("--requests", type=int, default=20_000)
     parser.add_argument("--quick", dest="requests", action="store_const", const=1_000)
     parser.add_argument("--users", type=int, default=128, help="number of requests in flight")
+    parser.add_argument("--mix", default=MIX, help="weights, as for `mailraft load-test`")
     parser.add_argument("--workers", type=int, default=1, help="number of Locust processes")
     parser.add_argument("--seconds", type=float, default=6 * 3600.0, help="time limit")
     parser.add_argument("--stubs", action="store_true", help="use plain gRPC stubs (always on)")
@@ -88,6 +92,6 @@ def main(arguments: Sequence[str]) -> int:
     except command.LoadBenchmarkError as error:
         print(f"error: {error}", file=sys.stderr)
         return 1
-    if options.requests >= RECORDED_REQUESTS:
+    if options.requests >= RECORDED_REQUESTS and options.mix == MIX:
         figures.write("load", [provenance, "", *lines])
     return 0
