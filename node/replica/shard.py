@@ -79,6 +79,7 @@ class ReadPoint:
     replicas: int = 0  # The number of replicas that were queried.
     # This is set only if the requested level differs from `consistency_met`.
     consistency_asked: common_pb2.Consistency.ValueType = common_pb2.CONSISTENCY_UNSPECIFIED
+    fallback_cause: errors.MailraftError | None = None  # This has made a default read fall back.
 
 
 Listener = Callable[[tuple[Effect, ...]], None]

@@ -10,6 +10,7 @@ batch item. A GroupHandler serves all items of its method in a batch at once.
 from __future__ import annotations
 
 import asyncio
+import copy
 import math
 from collections.abc import (
     AsyncIterator,
@@ -44,6 +45,7 @@ from mailraft.node.services.time_slicing import CallTimeSlice
 from mailraft.v1 import cluster_pb2
 from mailraft.wire import errors, limits, metadata, method_policies
 from mailraft.wire.deadlines import compute_time_budget
+from mailraft.wire.read_defaults import choose_fallback_error, is_default_read
 from mailraft.wire.server import access, call_stats
 from mailraft.wire.server.incoming import drain
 from mailraft.wire.server.serialized import SerializedResponse
@@ -166,6 +168,8 @@ class HandlerCall:
     metadata: Iterable[tuple[str, str | bytes]] | None = None  # This is the gRPC metadata.
     # For a delegate, this checks the request against the rights in a view, and returns them.
     authorize_read: Callable[[View], Delegate] | None = None
+    # This has the reason for the fallback of a default read, by account.
+    fallback_causes: dict[str, errors.MailraftError] = field(default_factory=dict)
 
 
 class ResponseBudget:
@@ -237,6 +241,21 @@ def to_error(error: Exception, method: str) -> errors.MailraftError:
     return call_stats.to_error(error, method)
 
 
+def replace_stale_error(error: Exception, request: Any, call: HandlerCall | None) -> Exception:
+    """Return `error`, unless it reports an absence that a default read has not confirmed."""
+    if call is None or not call.fallback_causes or not hasattr(request, "read_options"):
+        return error
+    cause = call.fallback_causes.get(getattr(request, "account_id", ""))
+    if cause is None or not is_default_read(request.read_options, call.node.policy()):
+        return error
+    if isinstance(error, MailstoreError):
+        error = convert.to_api_error(error.to_refusal())
+    if not isinstance(error, errors.NotFoundError):
+        return error
+    # The items of a batch share the cause, whose traceback would grow with each of them.
+    return choose_fallback_error(error, copy.copy(cause))
+
+
 async def run_concurrently(jobs: Sequence[Coroutine[Any, Any, None]]) -> None:
     """Run coroutines concurrently until all have finished. They must handle their own errors."""
     if len(jobs) == 1:  # A task would cost two more iterations of the event loop.
@@ -270,23 +289,25 @@ def _create_method_handler(
         case False, False:
 
             async def unary(request: Message, context: Context) -> Message | SerializedResponse:
+                call = None
                 try:
-                    response: Message | SerializedResponse = await handler(
-                        request, _create_call(request, context, node)
-                    )
+                    call = _create_call(request, context, node)
+                    response: Message | SerializedResponse = await handler(request, call)
                 except Exception as error:  # noqa: BLE001 - to_error logs unexpected exceptions
-                    await _fail_call(error, method, context)
+                    await _fail_call(replace_stale_error(error, request, call), method, context)
                 return response
 
             return grpc.unary_unary_rpc_method_handler(unary, deserialize, _SERIALIZE)
         case False, True:
 
             async def stream(request: Message, context: Context) -> AsyncIterator[Message]:
+                call = None
                 try:
-                    async for response in handler(request, _create_call(request, context, node)):
+                    call = _create_call(request, context, node)
+                    async for response in handler(request, call):
                         yield response
                 except Exception as error:  # noqa: BLE001 - to_error logs unexpected exceptions
-                    await _fail_call(error, method, context)
+                    await _fail_call(replace_stale_error(error, request, call), method, context)
 
             return grpc.unary_stream_rpc_method_handler(stream, deserialize, _SERIALIZE)
         case True, False:

@@ -17,6 +17,7 @@ from mailraft.node.services.base import (
     GroupHandler,
     Handler,
     HandlerCall,
+    replace_stale_error,
     run_concurrently,
     to_error,
 )
@@ -192,7 +193,8 @@ async def _invoke(
     try:
         response = await method.handler(request, call)
     except Exception as error:  # noqa: BLE001 - to_error logs unexpected exceptions
-        raise to_error(error, method.descriptor.full_name) from None
+        failure = replace_stale_error(error, request, call)
+        raise to_error(failure, method.descriptor.full_name) from None
     serialized: bytes = response.SerializeToString()
     if budget is not None:
         budget.consume(len(serialized))

@@ -51,20 +51,23 @@ async def read(replica: Replica, call: HandlerCall, *, defer_fallback: bool) -> 
     while True:
         try:
             return await _read_current(replica, fallback_s, call)
-        except errors.QuorumUnavailableError:
-            break
-        except _NOT_CONFIRMED:
+        except errors.QuorumUnavailableError as error:
+            return await _fall_back(replica, call, error)
+        except _NOT_CONFIRMED as error:
             if call.node.now_s() + RETRY_PAUSE_S >= fallback_s:
-                break
+                return await _fall_back(replica, call, error)
             await asyncio.sleep(RETRY_PAUSE_S)
-    point = await replica.read(CONSISTENCY_LOCAL, deadline_s=call.deadline_s)
-    return replace(point, consistency_asked=CONSISTENCY_SESSION)
 
 
 def read_under_lease(replica: Replica) -> ReadPoint | None:
     """Return a current read point if that needs no waiting, and otherwise None."""
     point = replica.read_under_lease()
     return None if point is None else replace(point, consistency_asked=CONSISTENCY_SESSION)
+
+
+async def _fall_back(replica: Replica, call: HandlerCall, cause: errors.MailraftError) -> ReadPoint:
+    point = await replica.read(CONSISTENCY_LOCAL, deadline_s=call.deadline_s)
+    return replace(point, consistency_asked=CONSISTENCY_SESSION, fallback_cause=cause)
 
 
 async def _read_current(replica: Replica, deadline_s: float, call: HandlerCall) -> ReadPoint:

@@ -134,6 +134,8 @@ async def read_account(
     parsed_min_state = _parse_min_state(min_state) if min_state else None
     replica = _find_account_replica(account_id, options.require_replica, call)
     point = await wait_for_level(replica, level, call)
+    if point.fallback_cause is not None:
+        call.fallback_causes[account_id] = point.fallback_cause
     try:
         account = queries.get_account(point.view, account_id)
         state = convert.to_state_token(account)

@@ -17,7 +17,6 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import AsyncGenerator, Callable, Coroutine, Iterable, Sequence
-from contextlib import suppress
 from functools import partial
 from typing import Any, TypeVar
 
@@ -63,6 +62,7 @@ from mailraft.v1 import batch_pb2, cluster_pb2, common_pb2, delivery_pb2
 from mailraft.wire import batch_limit, errors, limits, tracing
 from mailraft.wire import credentials as wire_credentials
 from mailraft.wire.deadlines import compute_fallback_time_s
+from mailraft.wire.read_defaults import choose_fallback_error
 from mailraft.wire.server import access
 
 # A stream has no deadline by default, but its first response has, so that a dead node is skipped.
@@ -641,11 +641,15 @@ async def _read_or_fall_back(
     """Send a default read, and return its result and whether it had to fall back."""
     request.read_options.defer_fallback = True
     try:
-        with suppress(*default_reads.FALLBACK_ERRORS):
-            return await send(request, compute_fallback_time_s(time.monotonic(), end_s)), False
+        return await send(request, compute_fallback_time_s(time.monotonic(), end_s)), False
+    except default_reads.FALLBACK_ERRORS as error:
+        cause = error
     finally:
         request.read_options.defer_fallback = False
-    return await send(default_reads.make_fallback(request), end_s), True
+    try:
+        return await send(default_reads.make_fallback(request), end_s), True
+    except errors.NotFoundError as absence:
+        raise choose_fallback_error(absence, cause) from None
 
 
 async def _run_concurrently(calls: Iterable[Coroutine[Any, Any, Result]]) -> list[Result]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import signal
 from pathlib import Path
@@ -13,6 +14,7 @@ from tests.system.read_your_writes.run import RAW, run_pairs
 
 from mailraft.cluster.local.cluster import LocalCluster, LocalOptions
 from mailraft.v1 import account_pb2, batch_pb2, blob_pb2, common_pb2, login_pb2, login_pb2_grpc
+from mailraft.wire import metadata
 from plain_caller import DEADLINE_S, PlainCaller, connect
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
@@ -99,3 +101,34 @@ async def test_a_router_avoids_a_replica_that_is_cut_off(tmp_path: Path) -> None
             assert (stale.served.consistency_met, stale.served.level_met) == FELL_BACK
             for _ in range(30):
                 assert (await router.list_inbox("alice")).state == result.state != stale.state
+
+
+@pytest.mark.parametrize("headers", [(), ((metadata.EPOCH_KEY, "1"),)], ids=["forwarded", "local"])
+async def test_a_follower_does_not_deny_an_acknowledged_message(tmp_path: Path, headers) -> None:
+    """A call, a stream and a batch that fall back before their deadline get a temporary error."""
+    async with ProxiedCluster(tmp_path / "cluster", LocalOptions(shards=1)) as cluster:
+        await cluster.wait_ready(DEADLINE_S)
+        leader = await cluster.leader_of(1)
+        credentials = cluster.credentials("client")
+        follower, other = (each for each in cluster.nodes if each != leader)
+        async with (
+            connect(cluster.address_of(leader), credentials) as writer,
+            connect(cluster.address_of(follower), credentials) as reader,
+        ):
+            await writer.create("alice")
+            await reader.list_inbox("alice")
+            await cluster.network.cut(both_ways([follower], [leader, other]))
+            (result,) = await writer.deliver(RAW, "alice")
+            blob = {"account_id": "alice", "message_id": result.message_id}
+            items = [{"get_blob": blob}]
+            options = {"timeout": 2, "metadata": headers}
+            call, stream, batch = await asyncio.gather(
+                reader.blobs.GetBlob(blob_pb2.GetBlobRequest(**blob), **options),
+                reader.blobs.DownloadBlob(blob_pb2.DownloadBlobRequest(**blob), **options).read(),
+                reader.batches.Execute(batch_pb2.ExecuteRequest(items=items), **options),
+                return_exceptions=True,
+            )
+            temporary = (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.DEADLINE_EXCEEDED)
+            assert call.code() in temporary
+            assert stream.code() in temporary
+            assert batch.results[0].error.code in [each.value[0] for each in temporary]

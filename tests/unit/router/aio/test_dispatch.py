@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import gc
 import itertools
+import time
 import uuid
 from functools import partial
 from typing import Any
@@ -556,3 +557,25 @@ async def test_default_reads_fall_back_only_if_no_replica_expects_a_leader(
         assert result.HasField("get_message")
         fell_back = result.get_message.served.level_met == common_pb2.LEVEL_MET_NO
         assert fell_back == (other_error is errors.QuorumUnavailableError)
+
+
+@pytest.mark.parametrize(
+    ("cause", "absence", "expected"),
+    [
+        (errors.ReplicaLaggingError, errors.MessageNotFoundError, errors.ReplicaLaggingError),
+        (errors.ReplicaLaggingError, errors.AccountNotFoundError, errors.AccountNotFoundError),
+        (errors.QuorumUnavailableError, errors.MessageNotFoundError, errors.MessageNotFoundError),
+    ],
+)
+async def test_a_slow_shard_reports_no_unconfirmed_absence(cause, absence, expected) -> None:
+    """A follower can lack an acknowledged message for as long as the majority is up."""
+    async with fake_cluster() as cluster, open_dispatcher(cluster) as dispatcher:
+
+        async def reject(request: Any) -> None:
+            raise cause if request.read_options.defer_fallback else absence
+
+        for node in cluster.nodes.values():
+            node.hooks["GetMessage"] = reject
+        request = get_message(cluster.find_account_in(1), common_pb2.ReadOptions())
+        with pytest.raises(expected):
+            await dispatcher.unary(find_method("GetMessage"), request, time.monotonic() + 2)
