@@ -21,7 +21,7 @@ _STORES = ("etcd", "postgres", "nats", "dovecot", "corpus")
 PUBLISHED = {
     "sieve": PublishedBenchmark("sieve --rounds 4", 2, ("dovecot", "pigeonhole", "corpus")),
     "many-shards": PublishedBenchmark("many-shards", 2),
-    "imap-idle": PublishedBenchmark("imap-idle", 4),
+    "imap-idle": PublishedBenchmark("imap-idle", 10),
     "sites": PublishedBenchmark("sites", 3, ("links",)),
     "overload": PublishedBenchmark("overload", 6),
     "tradeoffs": PublishedBenchmark("tradeoffs", 7, ("etcd", "links")),
@@ -35,5 +35,5 @@ PUBLISHED = {
     "jmap": PublishedBenchmark("jmap", 5, ("cyrus",)),
     "growth": PublishedBenchmark("growth", 43, disk_gib=40),
     "sustained": PublishedBenchmark("sustained", 50, ("etcd", "xapian", "corpus"), disk_gib=10),
-    "load": PublishedBenchmark("load --requests 3000000 --users 256", 150, disk_gib=40),
+    "load": PublishedBenchmark("load --requests 3000000 --users 256", 111, disk_gib=40),
 }
