@@ -53,11 +53,9 @@ class _DivergedError(Exception):
     """The servers may no longer have the same state, so the session cannot continue."""
 
 
-async def _read_rights(imap: StrictImapClient, command: str) -> list[str]:
-    """Return the user's rights on each mailbox that a command names."""
-    names = [each for each in command.split() if each.startswith(("Shared/", *PERMANENT))]
-    responses = [await imap.execute(f"MYRIGHTS {name}") for name in names]
-    return ["".join(data[2] for data in each.data if data[0] == "MYRIGHTS") for each in responses]
+def _split_name(user: str, name: str) -> list[str]:
+    """Return the owner of a mailbox, and the name by which the owner knows it."""
+    return name.split("/", 2)[1:] if name.startswith("Shared/") else [user, name]
 
 
 class AclComparison:
@@ -93,8 +91,9 @@ class AclComparison:
         with closing(dovecot):
             for command in step.commands:
                 facts = [each.extract_facts(await imap.execute(command)) for imap, each in servers]
-                differs = facts[0] != facts[1]
-                rights = await _read_rights(dovecot, f"{selection} {command}") if differs else []
+                rights = []
+                if facts[0] != facts[1]:
+                    rights = await self._read_rights(step.user, dovecot, f"{selection} {command}")
                 self._compare(place, command, rights, *facts)
                 if any(each["status",] != "OK" for each in facts):
                     break
@@ -104,9 +103,28 @@ class AclComparison:
                     await self._undelete_copy(step.user, command.split()[-1])
         await mailraft.execute("UNSELECT")
 
+    async def _read_rights(self, user: str, imap: StrictImapClient, command: str) -> list[str]:
+        """Return the user's rights on each mailbox that a command names, or "" if it is missing."""
+        names = [each for each in command.split() if each.startswith(("Shared/", *PERMANENT))]
+        rights = []
+        for name in names:
+            response = await imap.execute(f"MYRIGHTS {name}")
+            letters = "".join(data[2] for data in response.data if data[0] == "MYRIGHTS")
+            if letters and not await self._exists(user, name):
+                letters = ""
+            rights.append(letters)
+        return rights
+
+    async def _exists(self, user: str, name: str) -> bool:
+        """Return whether Dovecot lists a mailbox for its owner."""
+        owner, path = _split_name(user, name)
+        with closing(await StrictImapClient.log_in(self._reference.port, owner, PASSWORD)) as imap:
+            response = await imap.execute(f'LIST "" {path}')
+        return bool(response.data)
+
     async def _undelete_copy(self, user: str, name: str) -> None:
         r"""Remove \Deleted from the newest message in Dovecot, as differences.py explains."""
-        owner, path = name.split("/", 2)[1:] if name.startswith("Shared/") else (user, name)
+        owner, path = _split_name(user, name)
         with closing(await StrictImapClient.log_in(self._reference.port, owner, PASSWORD)) as imap:
             await imap.execute(f"SELECT {path}")
             await imap.execute("STORE * -FLAGS (\\Deleted)")

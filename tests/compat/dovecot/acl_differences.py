@@ -81,6 +81,13 @@ INTENDED = (
         lambda entry: entry.verb == "LISTRIGHTS" and entry.mailraft == "NO" and _lacks(entry, "a"),
     ),
     Difference(
+        "MYRIGHTS needs an existing mailbox",
+        "Some builds of Dovecot also report rights on a mailbox that does not exist.",
+        lambda entry: (
+            entry.verb == "MYRIGHTS" and entry.values == ("NO", "OK") and not entry.rights[0]
+        ),
+    ),
+    Difference(
         "FETCH does not report the Seen flag without the right s",
         "Dovecot reports the flag although it does not store it.",
         lambda entry: entry.item == "FLAGS" and entry.mailraft == ABSENT and _lacks(entry, "s"),
