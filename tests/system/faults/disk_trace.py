@@ -30,6 +30,7 @@ _LINE = re.compile(r"(?P<thread>\d+) +(?P<text>.*)")
 _RESUMED = re.compile(r"<\.\.\. \w+ resumed> ?(?P<rest>.*)")
 _CALL = re.compile(r"(?P<name>\w+)\((?P<arguments>.*)\) += (?P<result>\d+)(?:<(?P<opened>.*)>)?")
 _BEGUN = re.compile(r"f(?:data)?sync\(\d+<(?P<path>.*?)>")
+_CREATE = re.compile(r'openat\(.*"(?P<path>[^"]*)", [\w|]*O_CREAT')
 _FD = re.compile(r"\d+<(?P<path>.*?)>, (?P<rest>.*)")
 _PATH = re.compile(r'"(?P<path>[^"]*)"')
 _UNFINISHED = " <unfinished ...>"
@@ -103,6 +104,8 @@ class PowerCut:
 
         The node must not be running.
         """
+        for text, _ in self._unfinished.values():
+            self._handle_interrupted(text)
         dropped = DiscardedWrites()
         for path in _files_in(self._directory):
             file = self._files.get(path)
@@ -146,6 +149,8 @@ class PowerCut:
     def _handle_call(self, text: str, mark_durable: Callable[[], None]) -> None:
         call = _CALL.match(text)
         if call is None:  # The call failed or was interrupted by the kill.
+            if text.endswith("= ?"):
+                self._handle_interrupted(text)
             return
         name, arguments, result = call["name"], call["arguments"], int(call["result"])
         if name in {"fsync", "fdatasync"}:
@@ -157,6 +162,11 @@ class PowerCut:
             self._handle_name_change(name, [Path(each) for each in _PATH.findall(arguments)])
         else:
             self._handle_write(name, arguments, result)
+
+    def _handle_interrupted(self, text: str) -> None:
+        """Record the file that a call may have created before the kill hid its result."""
+        if matched := _CREATE.match(text):
+            self._handle_open(Path(matched["path"]), truncated=False)
 
     def _handle_open(self, path: Path, *, truncated: bool) -> None:
         if not path.is_relative_to(self._directory):

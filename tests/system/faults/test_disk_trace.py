@@ -92,6 +92,17 @@ def test_rename_preserves_synced_data(tmp_path: Path) -> None:
     assert current.stat().st_size == 10
 
 
+@pytest.mark.parametrize("ending", [" <unfinished ...>", ") = ?"])
+def test_file_created_during_the_kill_is_lost(tmp_path: Path, ending: str) -> None:
+    """A call can create a file although the transcript has no result for it."""
+    path = tmp_path / "new"
+    cut = PowerCut(tmp_path)
+    cut.follow([f'7 openat(AT_FDCWD</>, "{path}", O_RDWR|O_CREAT, 0600{ending}'])
+    path.touch()
+    assert cut.cut() == DiscardedWrites(files=1)
+    assert not path.exists()
+
+
 def test_untraced_file_fails_the_simulation(tmp_path: Path) -> None:
     """An incomplete transcript is rejected because it would prove nothing."""
     with pytest.raises(AssertionError, match="was not traced"):

@@ -174,12 +174,13 @@ def test_a_stored_domain_needs_no_bundle(site: Site) -> None:
     before = [site.list_processes(each) for each in FIRST_HOSTS]
     send = (
         "curl --silent --show-error --upload-file tests/data/plain.eml "
-        "--mail-from stranger@elsewhere.example --mail-rcpt dora@added.example"
+        "--mail-from stranger@elsewhere.example --mail-rcpt"
     )
-    assert "RCPT failed" in site.run(f"{send} smtp://mail1 || true")
+    # An smtpd process remembers an address that it has refused, so the probe uses another one.
+    assert "RCPT failed" in site.run(f"{send} early@added.example smtp://mail1 || true")
     site.run("mailraft domain add added.example; mailraft account create dora@added.example")
     for host in FIRST_HOSTS:
-        site.run(f"{send} --retry 5 --retry-all-errors smtp://{host}")
+        site.run(f"{send} dora@added.example --retry 5 --retry-all-errors smtp://{host}")
     listing = "mailraft mail list dora@added.example"
     wait_until(lambda: site.run(listing).count("Harbour") == len(FIRST_HOSTS), "the mail")
     assert [site.list_processes(each) for each in FIRST_HOSTS] == before

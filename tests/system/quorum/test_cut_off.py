@@ -197,6 +197,8 @@ async def test_bounded_while_a_follower_is_cut_off(
             acknowledged.append((time.monotonic(), len(acknowledged) + 1))
 
     before = await count(mail, LINEARIZABLE)
+    # The fixture's message may be younger than the bound, so a correct read could still lack it.
+    await asyncio.sleep(TIGHT_MS / 1000)
 
     async def is_read_served() -> bool:
         started_s = time.monotonic()
