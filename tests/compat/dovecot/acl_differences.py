@@ -81,10 +81,12 @@ INTENDED = (
         lambda entry: entry.verb == "LISTRIGHTS" and entry.mailraft == "NO" and _lacks(entry, "a"),
     ),
     Difference(
-        "MYRIGHTS needs an existing mailbox",
-        "Some builds of Dovecot also report rights on a mailbox that does not exist.",
+        "MYRIGHTS needs an existing mailbox and one of the rights l, r, i, k, x and a",
+        "RFC 4314 section 4 requires it. Some builds of Dovecot check neither.",
         lambda entry: (
-            entry.verb == "MYRIGHTS" and entry.values == ("NO", "OK") and not entry.rights[0]
+            entry.verb == "MYRIGHTS"
+            and entry.values == ("NO", "OK")
+            and set("lrikxa").isdisjoint(entry.rights[0])
         ),
     ),
     Difference(
