@@ -34,6 +34,9 @@ log = logging.getLogger(__name__)
 
 # The limit on unacknowledged bytes.
 WINDOW_BYTES = 4 * 1024 * 1024
+# The sender reads and paces this much at a time. Each step waits several times for the event loop,
+# so a step for every pack of small rows would starve the transfer on a busy node.
+STEP_BYTES = 256 * 1024
 # gRPC widens its flow control window for the message that is being read, by at most 1 MiB. Packs of
 # that size therefore triple the bytes per round trip to a distant node.
 DISTANT_PACK_BYTES = 1024 * 1024
@@ -96,6 +99,18 @@ class _PackFeed:
         self.in_flight_bytes += pack.size_bytes
         self.sent_bytes += pack.size_bytes
         return pack
+
+    def take_step(self) -> list[SnapshotPack]:
+        """Return the next packs, up to the one that reaches STEP_BYTES. Raises CorruptionError."""
+        packs: list[SnapshotPack] = []
+        size_bytes = 0
+        while size_bytes < STEP_BYTES:
+            pack = self.take()
+            if pack is None:
+                break
+            packs.append(pack)
+            size_bytes += pack.size_bytes
+        return packs
 
     def acknowledge(self, count: int) -> None:
         """Release the first `count` batches of snapshot rows, which the receiver acknowledged."""
@@ -280,19 +295,20 @@ class SnapshotSender:
             finally:
                 stream.cancel()
 
-    async def _read_pack(self, feed: _PackFeed) -> SnapshotPack | None:
+    async def _read_step(self, feed: _PackFeed) -> list[SnapshotPack]:
         before_s = self._store.get_stalled_s()
-        pack = await disk_reads.read(self._store.readers, feed.take)
+        packs = await disk_reads.read(self._store.readers, feed.take_step)
         stalled_ms = (self._store.get_stalled_s() - before_s) * 1000
         feed.held_loop_ms = max(feed.held_loop_ms, stalled_ms)
-        return pack
+        return packs
 
     async def _pump(self, stream: _SnapshotStream, feed: _PackFeed) -> None:
-        while (pack := await self._read_pack(feed)) is not None:
-            await stream.write(snapshot_pb2.InstallSnapshotRequest(pack=pack_to_wire(pack)))
-            self.metrics.sent_bytes += pack.size_bytes
+        while packs := await self._read_step(feed):
+            for pack in packs:
+                await stream.write(snapshot_pb2.InstallSnapshotRequest(pack=pack_to_wire(pack)))
+                self.metrics.sent_bytes += pack.size_bytes
             # One throttle covers all snapshots of this node.
-            await self._throttle.pace(pack.size_bytes)
+            await self._throttle.pace(sum(pack.size_bytes for pack in packs))
             while feed.in_flight_bytes > WINDOW_BYTES:
                 feed.acknowledge((await stream.read()).packs_held)
         await stream.write(snapshot_pb2.InstallSnapshotRequest(end=feed.end()))

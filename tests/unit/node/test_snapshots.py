@@ -231,6 +231,19 @@ def test_a_feed_resumes_after_the_acknowledged_packs() -> None:
         feed.resume(1)
 
 
+def test_a_step_combines_small_packs_and_can_be_resumed_in_the_middle() -> None:
+    """A step is limited in size, and packs that were read but never sent are not skipped."""
+    rows = bytes(snapshot_sender.STEP_BYTES // 4)
+    packs = (SnapshotPack(number, 1, 1, rows, 0) for number in range(7))
+    feed = snapshot_sender._PackFeed(SimpleNamespace(packs=lambda: packs))
+    assert [pack.number for pack in feed.take_step()] == [0, 1, 2, 3]
+    feed.resume(1)
+    assert [pack.number for pack in feed.take_step()] == [1, 2, 3, 4]
+    assert feed.in_flight_bytes == snapshot_sender.STEP_BYTES
+    assert [pack.number for pack in feed.take_step()] == [5, 6]
+    assert feed.take_step() == []
+
+
 @pytest.mark.slow
 @pytest.mark.timeout(120)
 async def test_a_node_with_an_empty_directory_is_rebuilt_by_its_peers(nodes: ThreeNodes) -> None:
@@ -284,6 +297,7 @@ async def test_a_transfer_outlasts_an_unreliable_connection(
 ) -> None:
     """Neither many interruptions nor many failed attempts in a row restart a transfer."""
     monkeypatch.setattr(snapshot, "PACK_BYTES", 1)
+    monkeypatch.setattr(snapshot_sender, "STEP_BYTES", 1)
     monkeypatch.setattr(snapshot_sender, "WINDOW_BYTES", 0)
     monkeypatch.setattr(snapshot_sender, "RESUME_S", 0.0)
     behind = await leave_behind(nodes, messages=12)
