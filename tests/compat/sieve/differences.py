@@ -212,7 +212,7 @@ DIFFERENCES = (
         "ends the last encoded word. RFC 5228 section 5.7 ignores it.",
         "header|address",
         either(
-            agrees_after(substitute(rb"^([\w-]+:)[ \t]*\r\n[ \t]+", rb"\1 ")),
+            agrees_after(substitute(rb"^([\w-]+:[ \t]*)\r\n(?=[ \t])", rb"\1")),
             agrees_after(substitute(rb"(?:_|=20)+(\?=\r\n)(?![ \t])", rb"\1")),
         ),
     ),
@@ -240,7 +240,10 @@ DIFFERENCES = (
         "MIME part without a header",
         "Pigeonhole 0.5 loses the header fields of the parts that follow it.",
         ":mime",
-        agrees_after(substitute(rb"^(--.*\r\n)\r\n", rb"\1X-Part: 1\r\n\r\n")),
+        either(
+            agrees_after(substitute(rb"^(--.*\r\n)\r\n", rb"\1X-Part: 1\r\n\r\n")),
+            agrees_after(substitute(rb"^(--.*\r\n)(?=\1)", rb"\1X-Part: 1\r\n\r\n")),
+        ),
     ),
     Difference(
         "carriage return without a line feed",
