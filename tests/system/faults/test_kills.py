@@ -47,6 +47,7 @@ def choose_hit(point: str) -> int:
     return 30 if point.startswith(("send.", "journal.", "apply.")) else 1
 
 
+@pytest.mark.timeout(900)  # Each failpoint needs two restarts.
 async def test_kill_at_failpoints(armed: LocalCluster) -> None:
     """No write is lost when a node is killed at each failpoint while it catches up or serves."""
     missed: list[str] = []
