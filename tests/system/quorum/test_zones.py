@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
@@ -92,6 +93,13 @@ async def mail(zoned: LocalCluster) -> AsyncIterator[AsyncClient]:
         yield client
 
 
+async def start_node(cluster: LocalCluster, node: int) -> None:
+    """Start a node and wait until it listens, so that its startup does not count as catching up."""
+    cluster.start(node)
+    while node not in await cluster.maps([node]):  # noqa: ASYNC110  # No event signals this.
+        await asyncio.sleep(0.1)
+
+
 async def missing_zones(mail: AsyncClient) -> list[str]:
     """Assert that EACH_ZONE writes are rejected, and return the zones reported as missing.
 
@@ -140,9 +148,9 @@ async def test_each_zone_is_rejected_when_a_zone_is_down(
         write(mail, **with_short_deadline(replicas(4))), errors.QuorumUnavailableError
     )
 
-    zoned.start(shared)
+    await start_node(zoned, shared)
     await wait_until_level_met(mail, EACH_ZONE)
-    zoned.start(neighbour)
+    await start_node(zoned, neighbour)
     await wait_until_level_met(mail, ALL)
 
 
@@ -156,5 +164,5 @@ async def test_each_zone_is_rejected_when_a_single_node_zone_is_down(
     zoned.kill(alone)
     await assert_committed(mail, replicas(4))
     assert await missing_zones(mail) == ["west"]
-    zoned.start(alone)
+    await start_node(zoned, alone)
     await wait_until_level_met(mail, EACH_ZONE)
