@@ -108,7 +108,7 @@ from mailraft.node.repair.copies import KeptCopies
 from mailraft.node.repair.pack_scrub import PackScrub
 from mailraft.node.repair.rebuild import FileDamageHandler, open_store
 from mailraft.node.repair.repairs import RepairManager
-from mailraft.node.repair.scrub import Scrub
+from mailraft.node.repair.scrub import SavedCopy, Scrub
 from mailraft.node.replica.shard import Replica
 from mailraft.node.runtime.dropped_replicas import DroppedReplicaReclaimer
 from mailraft.node.runtime.erasure_schedule import ErasureScheduler, declare_wal_trimming
@@ -365,6 +365,7 @@ class NodeServer:
     def _new_scrub(self, files: FileDamageHandler) -> Scrub:
         options, replicas = self._options, self._runtime.replicas
         self.pack_scrub = PackScrub(self.cold.context, replicas)
+        saved_map = SavedCopy(self.cluster.is_saved_map_intact, self.cluster.mark_adopted)
         return Scrub(
             options.data_dir,
             self._store,
@@ -373,7 +374,7 @@ class NodeServer:
             file_damaged=files.on_damage,
             replica_damaged=self._repairs.on_damaged,
             stopped=lambda: [group for group, each in replicas.items() if each.stopped],
-            rewriters={options.data_dir / MAP_FILE: self.cluster.mark_adopted},
+            copies={options.data_dir / MAP_FILE: saved_map},
             check_packs=self.pack_scrub.scrub,
             on_intact=self._repairs.on_intact,
         )

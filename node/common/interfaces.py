@@ -516,5 +516,8 @@ class ClusterView(Protocol):
     def mark_adopted(self) -> None:
         """Save the cluster map, now that exactly the groups that it assigns here are on disk."""
 
+    def is_saved_map_intact(self) -> bool:
+        """Read the saved cluster map, and return whether it matches its checksum."""
+
     async def wait_newer(self, epoch: int, timeout_s: float) -> None:
         """Wait until the cluster map's epoch exceeds `epoch`, or until the timeout expires."""

@@ -18,6 +18,7 @@ from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, 
 from contextlib import aclosing, closing
 from functools import partial
 from pathlib import Path
+from typing import NamedTuple
 
 from mailraft.common import file_status
 from mailraft.node.common.background import BackgroundTask, OnFailure, run_in_thread
@@ -64,6 +65,13 @@ SAVE_EVERY_S = 60.0
 DamageCallback = Callable[[GroupId, str], Awaitable[None]]
 
 
+class SavedCopy(NamedTuple):
+    """The functions that verify a file, and that write it again from memory."""
+
+    is_intact: Callable[[], bool]
+    rewrite: Callable[[], None]
+
+
 class Scrub:
     """Runs the periodic and on-demand scrub passes of a node."""
 
@@ -77,7 +85,7 @@ class Scrub:
         file_damaged: Callable[[FileDamagedError], None],
         replica_damaged: DamageCallback,
         stopped: Callable[[], list[GroupId]],
-        rewriters: Mapping[Path, Callable[[], None]],
+        copies: Mapping[Path, SavedCopy],
         check_packs: Callable[[GroupId], Awaitable[int]] | None = None,
         on_intact: Callable[[float], None] = lambda _: None,
     ) -> None:
@@ -85,7 +93,7 @@ class Scrub:
 
         A `bytes_per_s` of 0 disables automatic passes, and None adapts the rate to the store.
         `stopped` returns the groups whose replicas have stopped, which are checked immediately.
-        `rewriters` maps additional files to check to the functions that rewrite them from memory.
+        `copies` are additional files to check, whose contents are also in memory.
         `check_packs` checks a shard's cold storage, and returns the number of new errors.
         `on_intact` receives the monotonic start time of each uninterrupted pass without errors.
         """
@@ -95,7 +103,7 @@ class Scrub:
         self._throttle = Throttle(budget, bytes_per_s or BYTES_PER_S)
         self._file_damaged, self._replica_damaged = file_damaged, replica_damaged
         self._stopped, self._checked_stopped = stopped, set[GroupId]()
-        self._rewriters, self._check_packs = rewriters, check_packs
+        self._copies, self._check_packs = copies, check_packs
         self._on_intact = on_intact
         self._is_requested = False
         self._wakeup = asyncio.Event()
@@ -200,7 +208,7 @@ class Scrub:
 
     def _list_unchecked_files(self) -> list[Path]:
         """Return the files that this pass has yet to check, and forget those that were deleted."""
-        paths, known = [*list_files(self._directory), *self._rewriters], self.state.files
+        paths, known = [*list_files(self._directory), *self._copies], self.state.files
         self.state.files = {each.name: known[each.name] for each in paths if each.name in known}
         database, after = self._directory / DATABASE_DIRECTORY, self._position.file
         return [each for each in paths if each.parent != database or each.name > after]
@@ -216,18 +224,25 @@ class Scrub:
                 await asyncio.sleep(0)
 
     async def _check_file(self, path: Path) -> FileCheck:
-        check = FileCheck(path, self.state.files.get(path.name))
+        copy = self._copies.get(path)
+        # A copy is replaced by renames, so an earlier hash says nothing about it.
+        previous = None if copy else self.state.files.get(path.name)
+        check = FileCheck(path, previous)
         steps = check.steps()
         while (size_bytes := await run_in_thread(next, steps, None)) is not None:
             await self._pace(size_bytes)
+        if copy is None or check.problem or not file_status.exists(path):
+            return check
+        if not await run_in_thread(copy.is_intact):
+            check.problem = "its contents are not valid"
         return check
 
     async def _on_file_damage(self, path: Path, problem: str) -> None:
         self.state.errors += 1
         await self._save(now=True)
-        if path in self._rewriters:
+        if path in self._copies:
             log.error("%s: %s. The file will be rewritten", path, problem)
-            self._rewriters[path]()
+            self._copies[path].rewrite()
         elif path.name.startswith(NEVER_READ):
             log.error("%s: %s. The file is never read, so no data is lost", path, problem)
             self.state.files.pop(path.name, None)

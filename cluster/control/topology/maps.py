@@ -203,6 +203,15 @@ class ClusterMaps:
             mapfile.save(self._file, saved, sealed=True)
         self._adopted_replica_ids = frozenset(_list_replica_ids(self._map))
 
+    def is_saved_map_intact(self) -> bool:
+        if self._file is None:
+            return True
+        try:
+            mapfile.load(self._file, sealed=True)
+        except MapFileError:
+            return False
+        return True
+
     # ---- helpers ---------------------------------------------------------------------------------
 
     def _set_map(self, cluster_map: cluster_pb2.ClusterMap) -> None:

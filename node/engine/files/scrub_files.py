@@ -6,6 +6,9 @@ records has a checksum. Damage from before a table's first check is found by rea
 (node/repair/scrub.py), which makes RocksDB verify each data block. The first check of a blob file
 verifies the checksums of its records.
 
+A file that is replaced by a rename, as CURRENT is, cannot be compared with an earlier hash, because
+file systems reuse inode numbers. It is verified by its contents.
+
 The reads block on the disk, so call this module from a worker thread.
 """
 
@@ -22,6 +25,7 @@ from typing import Final
 
 import xxhash
 
+from mailraft.common import file_status
 from mailraft.node.engine import log_blocks
 from mailraft.node.engine.files import blob_records
 from mailraft.node.engine.files.watermark import is_intact
@@ -89,6 +93,10 @@ class FileCheck:
             data = os.pread(file, CHUNK_BYTES, 0)
             yield len(data)
             self.problem = "" if is_intact(data) else "one of its slots is damaged"
+        elif name == "CURRENT":
+            data = os.pread(file, CHUNK_BYTES, 0)
+            yield len(data)
+            self.problem = "" if self._names_manifest(data) else "it does not name a manifest"
         else:
             yield from self._check_immutable(file)
 
@@ -111,8 +119,6 @@ class FileCheck:
             yield len(data)
         self.problem = verifier.problem
         self.fingerprint = FileFingerprint(status.st_ino, offset, digest.hexdigest())
-        if self._path.name == "CURRENT" and not _CURRENT.fullmatch(os.pread(file, 64, 0)):
-            self.problem = "it does not name a manifest"
         if previous is not None and previous != self.fingerprint:
             self.problem = "its contents have changed since the last check"
         if self.problem:
@@ -123,22 +129,34 @@ class FileCheck:
 
         The last record may be incomplete, because it is being written or its writer was killed.
         """
-        offset, end = 0, os.fstat(file).st_size
-        open_ended = not self._is_settled(file) or not self._is_newest()
+        # Bytes that are appended during the check are left for the next pass. A read that
+        # continued at the former end of the file would begin in the middle of a block.
+        end = os.fstat(file).st_size
         # A corrupt length looks like an incomplete last record, unless valid records follow it.
         # That proves nothing in a write-ahead log, because a message can contain such bytes.
         is_manifest = self._path.name.startswith("MANIFEST-")
-        while data := os.pread(file, CHUNK_BYTES, offset):
+        for offset in range(0, end, CHUNK_BYTES):
+            data = os.pread(file, min(CHUNK_BYTES, end - offset), offset)
             for begin in range(0, len(data), log_blocks.BLOCK_BYTES):
-                last = open_ended and offset + begin + log_blocks.BLOCK_BYTES >= end
+                is_at_end = offset + begin + log_blocks.BLOCK_BYTES >= end
+                last = is_at_end and self._may_end_in_partial_record(file, end)
                 block = data[begin : begin + log_blocks.BLOCK_BYTES]
                 if not log_blocks.is_intact(block, last=last) or (
                     last and is_manifest and log_blocks.has_records_after_gap(block)
                 ):
                     self.problem = f"a record is damaged in the block at offset {offset + begin}"
                     return
-            offset += len(data)
             yield len(data)
+
+    def _may_end_in_partial_record(self, file: int, size_bytes: int) -> bool:
+        has_grown = os.fstat(file).st_size > size_bytes
+        return has_grown or not self._is_settled(file) or not self._is_newest()
+
+    def _names_manifest(self, current: bytes) -> bool:
+        if not _CURRENT.fullmatch(current):
+            return False
+        name = current.decode("ascii").strip()
+        return file_status.exists(self._path.with_name(name))
 
     def _is_settled(self, file: int) -> bool:
         status = os.fstat(file)

@@ -222,6 +222,9 @@ class FakeClusterView:
     def is_new(self, replica: ReplicaId) -> bool:
         return replica not in self._node.adopted_replicas
 
+    def is_saved_map_intact(self) -> bool:
+        return True
+
     def mark_adopted(self) -> None:
         for _, configuration in self.groups():
             self._node.adopted_replicas.update(configuration.voters)

@@ -73,6 +73,9 @@ class FakeView:
     def is_new(self, _: int) -> bool:
         return False
 
+    def is_saved_map_intact(self) -> bool:
+        return True
+
     def mark_adopted(self) -> None:
         """Do nothing, because this cluster map never changes."""
 

@@ -30,7 +30,7 @@ from mailraft.node.engine.rocks import RocksBackend
 from mailraft.node.engine.store import NodeStore
 from mailraft.node.repair import scrub as scrubbing
 from mailraft.node.repair.rebuild import SCRUB_FILE
-from mailraft.node.repair.scrub import Scrub
+from mailraft.node.repair.scrub import SavedCopy, Scrub
 from mailraft.node.repair.scrub_progress import POSITION_FILE, ScrubPosition, load
 from mailraft.wire import bodies
 
@@ -65,7 +65,7 @@ class ScrubFixture:
             file_damaged=self._file,
             replica_damaged=self._replica,
             stopped=lambda: self.stopped,
-            rewriters={self.directory / "copy": self._written},
+            copies={self.directory / "copy": SavedCopy(self._is_copy_intact, self._written)},
         )
 
     def _fill(self, group: GroupId) -> None:
@@ -82,6 +82,9 @@ class ScrubFixture:
 
     async def _replica(self, group: GroupId, reason: str) -> None:
         self.replicas[group] = reason
+
+    def _is_copy_intact(self) -> bool:
+        return (self.directory / "copy").read_text() in {"the map", "the next map"}
 
     def _written(self) -> None:
         self.copies_written += 1
@@ -384,6 +387,30 @@ async def test_a_damaged_file_that_is_also_in_memory_is_rewritten(fixture: Scrub
     assert fixture.copies_written == 1
     assert not fixture.files
     assert fixture.scrub.state.errors == 1
+
+
+async def test_a_new_copy_with_a_reused_inode_is_not_damage(fixture: ScrubFixture) -> None:
+    """On ext4, a file that is replaced twice by a rename has its first inode number again."""
+    for contents in ("the map", "the next map"):
+        (fixture.directory / "copy").write_text(contents)
+        await fixture.scrub.run_pass()
+    assert (fixture.copies_written, fixture.scrub.state.errors) == (0, 0)
+
+
+async def test_restarts_between_two_passes_are_not_damage(tmp_path: Path) -> None:
+    """Each start replaces CURRENT. A hard link preserves its inode, as a reuse of it would."""
+    current, link = tmp_path / "db" / "CURRENT", tmp_path / "link"
+    before = ScrubFixture(tmp_path)
+    await before.scrub.run_pass()
+    before.store.close()
+    link.hardlink_to(current)
+    after = ScrubFixture(tmp_path)
+    with contextlib.closing(after.store):
+        assert link.read_bytes() != current.read_bytes()
+        link.write_bytes(current.read_bytes())
+        link.replace(current)
+        await after.scrub.run_pass()
+    assert not after.files
 
 
 def test_reported_damage_does_not_keep_the_store_locked(tmp_path: Path) -> None:

@@ -273,5 +273,7 @@ def test_a_node_starts_despite_a_damaged_saved_map(tmp_path: Path) -> None:
     copy.write_text(copy.read_text("utf-8").replace("node", "mode", 1), "utf-8")
     maps = ClusterMaps.open(first, 1, tmp_path)
     assert not maps.is_new(replica)
+    assert not maps.is_saved_map_intact()
     maps.mark_adopted()
+    assert maps.is_saved_map_intact()
     mapfile.load(copy, sealed=True)

@@ -14,6 +14,7 @@ from engine_machines import GROUP, INITIAL_CONFIGURATION, REPLICA, append, apply
 from mailraft.node.common.interfaces import Put
 from mailraft.node.engine import log_blocks
 from mailraft.node.engine.errors import CorruptionError, FileDamagedError, LostWritesError
+from mailraft.node.engine.files import scrub_files
 from mailraft.node.engine.files.scrub_files import (
     NEVER_READ,
     FileCheck,
@@ -68,6 +69,15 @@ def sample_bits(path: Path, count: int) -> Iterator[tuple[int, int]]:
         yield divmod(offset, 8)
 
 
+def list_record_ends(data: bytes) -> list[int]:
+    """Return the offsets at which the records in the first block of a log end."""
+    ends, offset = [], 0
+    while offset + 7 <= min(len(data), log_blocks.BLOCK_BYTES):
+        offset += 7 + int.from_bytes(data[offset + 4 : offset + 6], "little")
+        ends.append(offset)
+    return ends
+
+
 def test_every_kind_of_file_is_checked(image: Path) -> None:
     """Every file in the data directory is checked, except RocksDB's LOCK and diagnostic LOG."""
     kinds = {path.name.rstrip("0123456789").removesuffix("-") for path in list_files(image)}
@@ -120,6 +130,47 @@ def test_a_log_that_is_being_written_passes(image: Path, tmp_path: Path) -> None
     assert run_check(copy).problem
 
 
+@pytest.mark.parametrize("settled_s", [0.0, 3600.0])
+@pytest.mark.parametrize("pattern", ["*.log", "MANIFEST-*"])
+def test_a_log_that_grows_during_the_check_passes(
+    image: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, pattern: str, settled_s: float
+) -> None:
+    """The scrub pauses after each chunk, and a busy node appends records in the meantime."""
+    monkeypatch.setattr(scrub_files, "CHUNK_BYTES", log_blocks.BLOCK_BYTES)
+    [log] = (image / "db").glob(pattern)
+    data = log.read_bytes()
+    boundaries = list_record_ends(data)
+    copy = tmp_path / log.name
+    for size in (boundaries[0], boundaries[len(boundaries) // 2], boundaries[-2]):
+        copy.write_bytes(data[:size])
+        check = FileCheck(copy, None, settled_s=settled_s)
+        read_bytes = 0
+        for step_bytes in check.steps():
+            read_bytes += step_bytes
+            with copy.open("ab") as file:
+                file.write(data[file.tell() :][:100])
+        assert not check.problem
+        assert read_bytes == size
+
+
+def test_a_record_that_is_completed_during_the_check_passes(
+    image: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A clock that is ahead of the file system's makes even a growing log seem settled."""
+    monkeypatch.setattr(scrub_files, "CHUNK_BYTES", log_blocks.BLOCK_BYTES)
+    [log] = (image / "db").glob("*.log")
+    data = log.read_bytes()
+    copy = tmp_path / log.name
+    copy.write_bytes(data[:-100])
+    check = FileCheck(copy, None, settled_s=0.0)
+    steps = check.steps()
+    next(steps)
+    with copy.open("ab") as file:
+        file.write(data[-100:])
+    assert list(steps)
+    assert not check.problem
+
+
 def test_a_corrupt_length_in_a_recently_written_manifest_is_detected(
     image: Path, tmp_path: Path
 ) -> None:
@@ -155,11 +206,11 @@ def test_a_deleted_file_is_not_reported_as_damage(tmp_path: Path) -> None:
 
 
 def test_a_replaced_file_is_not_reported_as_damage(image: Path, tmp_path: Path) -> None:
-    """A file that was replaced by a rename, as CURRENT is, does not count as modified."""
-    copy = Path(shutil.copy(image / "db" / "CURRENT", tmp_path / "CURRENT"))
+    """A file that was replaced by a rename does not count as modified."""
+    copy = Path(shutil.copy(image / "db" / "IDENTITY", tmp_path / "IDENTITY"))
     seen = run_check(copy).fingerprint
     fresh = tmp_path / "fresh"
-    fresh.write_bytes(b"MANIFEST-000042\n")
+    fresh.write_bytes(b"another identity")
     fresh.replace(copy)
     again = run_check(copy, seen)
     assert not again.problem

@@ -188,6 +188,9 @@ class FakeCluster:
     def is_new(self, _: int) -> bool:
         return False
 
+    def is_saved_map_intact(self) -> bool:
+        return True
+
     def mark_adopted(self) -> None:
         """Do nothing, because the fake's cluster map never changes."""
 
