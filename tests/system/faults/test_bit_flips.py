@@ -7,6 +7,7 @@ restarts the node when it exits, as systemd does.
 
 from __future__ import annotations
 
+import asyncio
 import time
 from collections.abc import AsyncIterator
 from dataclasses import dataclass
@@ -181,3 +182,19 @@ async def test_corrupt_auxiliary_file_needs_no_rebuild(flipped: LocalCluster) ->
         await mail.assert_all_stored(client, VICTIM)
         add_row("bit flip: cluster map copy, watermark", "found and repaired at startup")
     assert not mail.wrong
+
+
+async def test_healthy_nodes_pass_scrubs_under_load(tmp_path: Path) -> None:
+    """A write-ahead log that grows while the scrub reads it does not count as damaged."""
+    async with LocalCluster(tmp_path / "cluster", LocalOptions(shards=SHARDS)) as cluster:
+        await cluster.wait_ready()
+        victim, mail = SupervisedNode(cluster, VICTIM), MailWorkload(cluster, VICTIM)
+        async with cluster.client() as client, victim.checks() as checks:
+            for account in ACCOUNTS:
+                await client.create_account(account)
+            writing = asyncio.gather(*(mail.deliver(client, 400) for _ in range(16)))
+            while not writing.done():
+                await victim.scrub()
+            await writing
+            states = await checks.fetch_scrub_states()
+        assert [each.scrub.errors for each in states] == [0, 0, 0]
