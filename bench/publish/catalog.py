@@ -35,5 +35,5 @@ PUBLISHED = {
     "jmap": PublishedBenchmark("jmap", 5, ("cyrus",)),
     "growth": PublishedBenchmark("growth", 43, disk_gib=40),
     "sustained": PublishedBenchmark("sustained", 50, ("etcd", "xapian", "corpus"), disk_gib=10),
-    "load": PublishedBenchmark("load --requests 3000000 --users 256", 111, disk_gib=40),
+    "load": PublishedBenchmark("load --requests 3000000 --users 256", 55, disk_gib=40),
 }
