@@ -33,7 +33,7 @@ PUBLISHED = {
     "compare": PublishedBenchmark("compare --rows rotation --rounds 4 --slice 0.5", 9, _STORES),
     "query": PublishedBenchmark("query", 8),
     "jmap": PublishedBenchmark("jmap", 5, ("cyrus",)),
-    "growth": PublishedBenchmark("growth", 43, disk_gib=40),
+    "growth": PublishedBenchmark("growth", 51, disk_gib=40),
     "sustained": PublishedBenchmark("sustained", 50, ("etcd", "xapian", "corpus"), disk_gib=10),
     "load": PublishedBenchmark("load --requests 3000000 --users 256", 55, disk_gib=40),
 }
