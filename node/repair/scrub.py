@@ -195,8 +195,12 @@ class Scrub:
                 check = await self._check_file(path)
             if check.problem and file_status.exists(path):
                 await self._on_file_damage(path, check.problem)
-            position.has_new_tables |= path.suffix == ".sst" and path.name not in state.files
-            if check.fingerprint is None:
+            previous = state.files.get(path.name)
+            is_new = previous is None or previous != check.fingerprint
+            position.has_new_tables |= path.suffix == ".sst" and is_new
+            # Harmless damage is reported once, so that a later pass can end the alarm.
+            is_harmless = bool(check.problem) and path.name.startswith(NEVER_READ)
+            if check.fingerprint is None or is_harmless:
                 state.files.pop(path.name, None)
             else:
                 state.files[path.name] = check.fingerprint
@@ -245,7 +249,6 @@ class Scrub:
             self._copies[path].rewrite()
         elif path.name.startswith(NEVER_READ):
             log.error("%s: %s. The file is never read, so no data is lost", path, problem)
-            self.state.files.pop(path.name, None)
         elif path.parent == self._directory:
             log.error(
                 "%s: %s. The other slot is used, and the next write replaces the damaged one",

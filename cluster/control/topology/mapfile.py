@@ -151,12 +151,7 @@ def save(path: Path, cluster_map: cluster_pb2.ClusterMap, *, sealed: bool = Fals
     text = format_map(cluster_map)
     if sealed:
         # The old checksum stays valid too, in case of a crash before the map is replaced.
-        current_checksum = (
-            _compute_checksum(path.read_text("utf-8", "replace"))
-            if file_status.exists(path)
-            else ""
-        )
-        before = [each for each in _read_checksums(path) if each == current_checksum]
+        before = _list_matching_checksums(path)
         checksums = "\n".join([_compute_checksum(text), *before, ""])
         private_files.replace(_get_checksum_path(path), checksums.encode(), _FILE_MODE)
     private_files.replace(path, text.encode(), _FILE_MODE)
@@ -178,6 +173,10 @@ def load(path: Path, *, sealed: bool = False) -> cluster_pb2.ClusterMap:
         add_meta(cluster_map)
     except TooOldError:
         raise
+    except OSError as error:
+        raise MapFileError(
+            f"cannot read the checksum of the cluster map {path}: {error.strerror}"
+        ) from error
     except (json_format.ParseError, MapFileError) as error:
         raise MapFileError(f"the cluster map {path} is not valid: {error}") from error
     return cluster_map
@@ -203,6 +202,15 @@ def _check_sealed(path: Path, text: str) -> None:
 
 def _compute_checksum(text: str) -> str:
     return f"{google_crc32c.value(text.encode()):08x}"
+
+
+def _list_matching_checksums(path: Path) -> list[str]:
+    try:
+        checksum = _compute_checksum(path.read_text("utf-8", "replace"))
+        return [each for each in _read_checksums(path) if each == checksum]
+    except OSError:
+        # A map that is missing or unreadable is not valid now, and must remain replaceable.
+        return []
 
 
 def _read_checksums(path: Path) -> list[str]:

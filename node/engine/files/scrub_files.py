@@ -42,6 +42,12 @@ _BLOB_MAGIC: Final = (2395959).to_bytes(4, "little")
 _CURRENT = re.compile(rb"MANIFEST-\d{6,}\n")
 # RocksDB writes these files but never reads them. It writes a new OPTIONS file at each start.
 NEVER_READ: Final = ("OPTIONS-", "IDENTITY", "rocksdict-config.json")
+# Anything else in the directory, such as LOG, lost+found or an operator's copy, is not stored data.
+_STORE_FILE = re.compile(
+    r"\d+\.(sst|blob|log)|(MANIFEST|OPTIONS)-\d+|CURRENT|IDENTITY|rocksdict-config\.json"
+)
+# A lack of resources or of permissions says nothing about a file, and can affect all nodes at once.
+_ENVIRONMENT_ERRORS: Final = (errno.EMFILE, errno.ENFILE, errno.ENOMEM, errno.EACCES, errno.EPERM)
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,7 +77,7 @@ class FileCheck:
         """Check the file in chunks, and yield the number of bytes read for each chunk.
 
         A missing file yields nothing, because RocksDB deletes files that it no longer needs. A read
-        error is recorded as a problem instead of being raised.
+        error is recorded as a problem. A lack of resources or of permissions raises OSError.
         """
         try:
             with self._path.open("rb", buffering=0) as file:
@@ -81,8 +87,8 @@ class FileCheck:
         except FileNotFoundError:
             return
         except OSError as error:
-            if error.errno in (errno.EMFILE, errno.ENFILE, errno.ENOMEM):
-                raise  # A lack of resources says nothing about the file.
+            if error.errno in _ENVIRONMENT_ERRORS:
+                raise
             self.problem = f"cannot be read: {error.strerror}"
 
     def _check(self, file: int) -> Iterator[int]:
@@ -103,8 +109,8 @@ class FileCheck:
     def _check_immutable(self, file: int) -> Iterator[int]:
         status = os.fstat(file)
         previous = self._previous
-        if previous is not None and previous.inode != status.st_ino:
-            previous = None  # A different file has taken the same name.
+        if previous is not None and self._is_replaced(file, previous):
+            previous = None
         if previous is None and not (
             self._is_settled(file) and _has_footer(self._path.name, file, status.st_size)
         ):
@@ -123,6 +129,16 @@ class FileCheck:
             self.problem = "its contents have changed since the last check"
         if self.problem:
             self.fingerprint = previous
+
+    def _is_replaced(self, file: int, previous: FileFingerprint) -> bool:
+        """Return whether a different file has taken the name of the one that was recorded."""
+        status = os.fstat(file)
+        if status.st_ino != previous.inode:
+            return True
+        # After a restart, RocksDB can reuse the number of an aborted compaction's output, and the
+        # file system its inode. Damage either preserves the size or removes the footer.
+        has_other_size = status.st_size != previous.size_bytes
+        return has_other_size and _has_footer(self._path.name, file, status.st_size)
 
     def _check_records(self, file: int) -> Iterator[int]:
         """Verify the records of a write-ahead log or manifest, and yield the bytes read.
@@ -164,18 +180,18 @@ class FileCheck:
 
     def _is_newest(self) -> bool:
         kind = "MANIFEST-*" if self._path.name.startswith("MANIFEST-") else "*.log"
-        return self._path == max(self._path.parent.glob(kind))
+        paths = filter(_is_store_file, self._path.parent.glob(kind))
+        return self._path == max(paths, default=None)
 
 
 def list_files(directory: Path) -> list[Path]:
     """Return the files to check in a node's data directory, in a stable order."""
-    skipped = ("LOCK", "LOG")  # LOCK is empty, and LOG is RocksDB's diagnostic log.
-    paths = [
-        path
-        for path in (directory / DATABASE_DIRECTORY).iterdir()
-        if not path.name.startswith(skipped)
-    ]
+    paths = filter(_is_store_file, (directory / DATABASE_DIRECTORY).iterdir())
     return [*sorted(paths), directory / WATERMARK_FILE]
+
+
+def _is_store_file(path: Path) -> bool:
+    return _STORE_FILE.fullmatch(path.name) is not None
 
 
 def _has_footer(name: str, file: int, size_bytes: int) -> bool:
@@ -184,6 +200,8 @@ def _has_footer(name: str, file: int, size_bytes: int) -> bool:
         offset = max(0, size_bytes - len(_TABLE_MAGIC))
         return os.pread(file, len(_TABLE_MAGIC), offset) == _TABLE_MAGIC
     if name.endswith(".blob"):
-        offset = max(0, size_bytes - blob_records.FOOTER_BYTES)
+        offset = size_bytes - blob_records.FOOTER_BYTES
+        if offset < blob_records.HEADER_BYTES:
+            return False  # The header begins with the same magic number as the footer.
         return os.pread(file, len(_BLOB_MAGIC), offset) == _BLOB_MAGIC
     return True

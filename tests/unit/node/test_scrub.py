@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import errno
 import itertools
+import os
 from collections.abc import AsyncIterator
 from pathlib import Path
 from random import Random
@@ -425,3 +427,67 @@ def test_reported_damage_does_not_keep_the_store_locked(tmp_path: Path) -> None:
     assert len(reported) == 1
     store.close()
     RocksBackend(tmp_path / "db", StoreOptions()).close()
+
+
+async def test_unrelated_entries_in_the_database_directory_are_not_damage(fixture):
+    database = fixture.directory / "db"
+    (database / "lost+found").mkdir()
+    for contents in ("An operator's notes.", "An operator's Notes."):
+        for name in ("zz.log", "MANIFEST-999999.bak", "000001.sst.old", "README"):
+            (database / name).write_text(contents)
+        await fixture.scrub.run_pass()
+    assert (fixture.files, fixture.scrub.state.errors) == ([], 0)
+
+
+def fail_to_open_tables(monkeypatch, number):
+    """Simulate the error, because permissions do not apply to root."""
+    open_path = Path.open
+
+    def open_or_fail(path, *arguments, **options):
+        if path.suffix == ".sst":
+            raise OSError(number, os.strerror(number), str(path))
+        return open_path(path, *arguments, **options)
+
+    monkeypatch.setattr(Path, "open", open_or_fail)
+
+
+@pytest.mark.parametrize("number", [errno.EACCES, errno.EPERM, errno.EMFILE])
+async def test_a_fault_of_the_environment_fails_only_the_pass(fixture, monkeypatch, number):
+    with monkeypatch.context() as patch:
+        fail_to_open_tables(patch, number)
+        with pytest.raises(OSError, match=r"\.sst"):
+            await fixture.scrub.run_pass()
+    assert fixture.scrub.state.passes == 0
+    await fixture.scrub.run_pass()
+    assert (fixture.files, fixture.scrub.state.passes) == ([], 1)
+    tables = {each.name for each in fixture.directory.glob("db/*.sst")}
+    assert tables <= fixture.scrub.state.files.keys()
+
+
+async def test_an_error_of_the_disk_is_damage(fixture, monkeypatch):
+    fail_to_open_tables(monkeypatch, errno.EIO)
+    await fixture.scrub.run_pass()
+    assert ".sst: cannot be read" in fixture.files[0]
+
+
+@pytest.mark.parametrize("pattern", ["db/IDENTITY", "db/OPTIONS-*"])
+async def test_harmless_damage_is_reported_once(fixture, pattern):
+    await fixture.scrub.run_pass()
+    fixture.flip(pattern)
+    for _ in range(3):
+        await fixture.scrub.run_pass()
+    assert (fixture.files, fixture.scrub.state.errors) == ([], 1)
+
+
+async def test_a_table_that_is_overwritten_by_another_is_detected(fixture):
+    """It passes for a new file, so the check of the rows must bypass the cache again."""
+    await fixture.scrub.run_pass()
+    state = fixture.store._backend._families[keys.STATE]
+    [(first_key, _), *_] = state.items()
+    [table] = [each for each in state.live_files() if each["start_key"] == first_key]
+    path = fixture.directory / "db" / table["name"].lstrip("/")
+    other = max(fixture.directory.glob("db/*.sst"), key=lambda each: each.stat().st_size)
+    assert other != path
+    path.write_bytes(other.read_bytes())
+    await fixture.scrub.run_pass()
+    assert path.name in fixture.files[0]

@@ -1,5 +1,6 @@
 """Tests of creating, validating, saving and loading cluster map files."""
 
+import errno
 from collections.abc import Callable
 from pathlib import Path
 
@@ -277,3 +278,35 @@ def test_a_node_starts_despite_a_damaged_saved_map(tmp_path: Path) -> None:
     maps.mark_adopted()
     assert maps.is_saved_map_intact()
     mapfile.load(copy, sealed=True)
+
+
+@pytest.mark.parametrize("name", [FILE_NAME, f"{FILE_NAME}.crc32c"])
+def test_a_saved_map_with_a_bad_sector_is_replaced(tmp_path, monkeypatch, name):
+    first = tmp_path / "map.json"
+    mapfile.save(first, mapfile.make(_build_nodes(3), 2))
+    maps = ClusterMaps.open(first, 1, tmp_path)
+    maps.mark_adopted()
+    # The link keeps the bad inode in use, so that its replacement has another number.
+    bad = tmp_path / "bad"
+    bad.hardlink_to(tmp_path / name)
+    open_path = Path.open
+
+    def open_or_fail(path, *arguments, **options):
+        if path.exists() and path.samefile(bad):
+            raise OSError(errno.EIO, "Input/output error")
+        return open_path(path, *arguments, **options)
+
+    monkeypatch.setattr(Path, "open", open_or_fail)
+    assert not maps.is_saved_map_intact()
+    maps.mark_adopted()
+    assert maps.is_saved_map_intact()
+
+
+def test_the_scrub_detects_a_change_that_leaves_the_saved_map_valid(tmp_path):
+    first, copy = tmp_path / "map.json", tmp_path / FILE_NAME
+    mapfile.save(first, mapfile.make(_build_nodes(3), 2))
+    maps = ClusterMaps.open(first, 1, tmp_path)
+    maps.mark_adopted()
+    copy.write_text(copy.read_text("utf-8").replace(":7401", ":7409"), "utf-8")
+    mapfile.load(copy)
+    assert not maps.is_saved_map_intact()

@@ -14,7 +14,7 @@ from engine_machines import GROUP, INITIAL_CONFIGURATION, REPLICA, append, apply
 from mailraft.node.common.interfaces import Put
 from mailraft.node.engine import log_blocks
 from mailraft.node.engine.errors import CorruptionError, FileDamagedError, LostWritesError
-from mailraft.node.engine.files import scrub_files
+from mailraft.node.engine.files import blob_records, scrub_files
 from mailraft.node.engine.files.scrub_files import (
     NEVER_READ,
     FileCheck,
@@ -290,3 +290,31 @@ def test_the_empty_output_of_a_slow_compaction_is_no_damage(tmp_path, name):
     unfinished = FileCheck(tmp_path / name, None, settled_s=0)
     assert list(unfinished.steps()) == []
     assert not unfinished.problem
+
+
+def test_a_blob_file_with_only_its_header_is_not_remembered(image, tmp_path):
+    blob = next((image / "db").glob("*.blob"))
+    unfinished = tmp_path / blob.name
+    unfinished.write_bytes(blob.read_bytes()[: blob_records.HEADER_BYTES])
+    check = run_check(unfinished)
+    assert (check.problem, check.fingerprint) == ("", None)
+
+
+def test_a_new_table_with_a_reused_name_and_inode_is_not_damage(image, tmp_path):
+    tables = sorted((image / "db").glob("*.sst"), key=lambda each: each.stat().st_size)
+    path = tmp_path / "000099.sst"
+    path.write_bytes(tables[0].read_bytes())
+    seen = run_check(path).fingerprint
+    path.write_bytes(tables[-1].read_bytes())
+    again = run_check(path, seen)
+    assert not again.problem
+    assert again.fingerprint.inode == seen.inode
+    assert again.fingerprint.digest != seen.digest
+
+
+def test_an_unrelated_file_does_not_hide_the_truncation_of_a_log(image, tmp_path):
+    [log] = (image / "db").glob("*.log")
+    copy = tmp_path / log.name
+    copy.write_bytes(log.read_bytes()[:-100])
+    (tmp_path / "zz.log").touch()
+    assert run_check(copy).problem
