@@ -430,6 +430,7 @@ def test_reported_damage_does_not_keep_the_store_locked(tmp_path: Path) -> None:
 
 
 async def test_unrelated_entries_in_the_database_directory_are_not_damage(fixture):
+    """Files that RocksDB has not created can have any contents, and can change."""
     database = fixture.directory / "db"
     (database / "lost+found").mkdir()
     for contents in ("An operator's notes.", "An operator's Notes."):
@@ -453,6 +454,7 @@ def fail_to_open_tables(monkeypatch, number):
 
 @pytest.mark.parametrize("number", [errno.EACCES, errno.EPERM, errno.EMFILE])
 async def test_a_fault_of_the_environment_fails_only_the_pass(fixture, monkeypatch, number):
+    """The node keeps running, and the retried pass skips no file."""
     with monkeypatch.context() as patch:
         fail_to_open_tables(patch, number)
         with pytest.raises(OSError, match=r"\.sst"):
@@ -465,6 +467,7 @@ async def test_a_fault_of_the_environment_fails_only_the_pass(fixture, monkeypat
 
 
 async def test_an_error_of_the_disk_is_damage(fixture, monkeypatch):
+    """A table with a bad sector is reported."""
     fail_to_open_tables(monkeypatch, errno.EIO)
     await fixture.scrub.run_pass()
     assert ".sst: cannot be read" in fixture.files[0]
@@ -472,6 +475,7 @@ async def test_an_error_of_the_disk_is_damage(fixture, monkeypatch):
 
 @pytest.mark.parametrize("pattern", ["db/IDENTITY", "db/OPTIONS-*"])
 async def test_harmless_damage_is_reported_once(fixture, pattern):
+    """The alarm ends only after a pass without errors."""
     await fixture.scrub.run_pass()
     fixture.flip(pattern)
     for _ in range(3):
@@ -491,3 +495,11 @@ async def test_a_table_that_is_overwritten_by_another_is_detected(fixture):
     path.write_bytes(other.read_bytes())
     await fixture.scrub.run_pass()
     assert path.name in fixture.files[0]
+
+
+async def test_a_recently_written_copy_is_verified(fixture, monkeypatch):
+    """The map of a busy cluster may never be old enough to count as settled."""
+    monkeypatch.setattr(scrub_files.FileCheck.__init__, "__kwdefaults__", {"settled_s": 3600.0})
+    (fixture.directory / "copy").write_text("not a map")
+    await fixture.scrub.run_pass()
+    assert fixture.copies_written == 1

@@ -282,6 +282,7 @@ def test_a_node_starts_despite_a_damaged_saved_map(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("name", [FILE_NAME, f"{FILE_NAME}.crc32c"])
 def test_a_saved_map_with_a_bad_sector_is_replaced(tmp_path, monkeypatch, name):
+    """Neither an unreadable map nor an unreadable checksum prevents the next save."""
     first = tmp_path / "map.json"
     mapfile.save(first, mapfile.make(_build_nodes(3), 2))
     maps = ClusterMaps.open(first, 1, tmp_path)
@@ -303,6 +304,7 @@ def test_a_saved_map_with_a_bad_sector_is_replaced(tmp_path, monkeypatch, name):
 
 
 def test_the_scrub_detects_a_change_that_leaves_the_saved_map_valid(tmp_path):
+    """Only the checksum reveals a changed port number."""
     first, copy = tmp_path / "map.json", tmp_path / FILE_NAME
     mapfile.save(first, mapfile.make(_build_nodes(3), 2))
     maps = ClusterMaps.open(first, 1, tmp_path)

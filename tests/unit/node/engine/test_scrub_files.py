@@ -164,10 +164,11 @@ def test_a_record_that_is_completed_during_the_check_passes(
     copy.write_bytes(data[:-100])
     check = FileCheck(copy, None, settled_s=0.0)
     steps = check.steps()
-    next(steps)
+    first_bytes = next(steps)
     with copy.open("ab") as file:
         file.write(data[-100:])
-    assert list(steps)
+    assert first_bytes < len(data) - 100
+    assert first_bytes + sum(steps) == len(data) - 100
     assert not check.problem
 
 
@@ -293,6 +294,7 @@ def test_the_empty_output_of_a_slow_compaction_is_no_damage(tmp_path, name):
 
 
 def test_a_blob_file_with_only_its_header_is_not_remembered(image, tmp_path):
+    """Its growth would otherwise count as damage."""
     blob = next((image / "db").glob("*.blob"))
     unfinished = tmp_path / blob.name
     unfinished.write_bytes(blob.read_bytes()[: blob_records.HEADER_BYTES])
@@ -301,6 +303,7 @@ def test_a_blob_file_with_only_its_header_is_not_remembered(image, tmp_path):
 
 
 def test_a_new_table_with_a_reused_name_and_inode_is_not_damage(image, tmp_path):
+    """RocksDB can reuse the number of a table that it has never listed in the manifest."""
     tables = sorted((image / "db").glob("*.sst"), key=lambda each: each.stat().st_size)
     path = tmp_path / "000099.sst"
     path.write_bytes(tables[0].read_bytes())
@@ -313,6 +316,7 @@ def test_a_new_table_with_a_reused_name_and_inode_is_not_damage(image, tmp_path)
 
 
 def test_an_unrelated_file_does_not_hide_the_truncation_of_a_log(image, tmp_path):
+    """Only RocksDB's own logs decide which log is the newest."""
     [log] = (image / "db").glob("*.log")
     copy = tmp_path / log.name
     copy.write_bytes(log.read_bytes()[:-100])
