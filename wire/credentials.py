@@ -50,8 +50,13 @@ METADATA_MAX_BYTES = 16 * 1024
 # count too, until the handshake times out.
 CONNECTIONS_MAX = 4_096
 HANDSHAKE_MAX_MS = 10_000
-# This limit applies per connection. The Python client waits for a free stream when it is reached.
-CONCURRENT_STREAMS_MAX = 1_024
+# This limit applies per connection, and is above that on the calls of a certificate, which refuses
+# with a reason and a delay. A client that reaches it gets REFUSED_STREAM even if it waits for a
+# free stream, because gRPC's defence against rapid resets also counts those that have just ended.
+CONCURRENT_STREAMS_MAX = 4_096
+# gRPC cancels the calls of any caller once this many wait for the event loop, so one connection
+# must not be able to reach this number.
+UNACCEPTED_CALLS_MAX = 2 * CONCURRENT_STREAMS_MAX
 # A client that pings more often than allowed is disconnected after this many violations.
 PING_STRIKES_MAX = 2
 
@@ -103,6 +108,8 @@ SERVER_OPTIONS: Options = (
     ("grpc.http2.max_ping_strikes", PING_STRIKES_MAX),
     ("grpc.keepalive_permit_without_calls", 1),
     ("grpc.max_concurrent_streams", CONCURRENT_STREAMS_MAX),
+    ("grpc.server.max_pending_requests", UNACCEPTED_CALLS_MAX),
+    ("grpc.server.max_pending_requests_hard_limit", UNACCEPTED_CALLS_MAX),
     ("grpc.server_handshake_timeout_ms", HANDSHAKE_MAX_MS),
     ("grpc.max_connection_age_ms", CONNECTION_AGE_MS),
     ("grpc.max_connection_age_grace_ms", CONNECTION_AGE_GRACE_MS),
