@@ -21,6 +21,7 @@ DEADLINE_S = 120.0
 
 
 def open_blocking_channel(ports):
+    """Open a channel whose calls start without the event loop."""
     files = [(ports.certs / each).read_bytes() for each in ("ca.pem", "client.key", "client.pem")]
     # A transparent retry would hide the first refusal.
     options = [("grpc.enable_retries", 0), ("grpc.enable_http_proxy", 0)]
@@ -29,10 +30,12 @@ def open_blocking_channel(ports):
 
 
 def count_codes(calls):
+    """Wait for the calls, and count them by status."""
     return Counter(each.code().name for each in calls)
 
 
 async def test_burst_on_one_connection_is_served_after_a_pause_of_the_server(tmp_path):
+    """Nearly as many calls as a certificate may have arrive while the event loop is blocked."""
     count = CallerLimits().calls_max - 100
     async with serve_node_and_router(tmp_path) as ports:
         async with AsyncClient(ports.addresses["router"], certs=ports.certs, name="admin") as admin:
@@ -46,5 +49,6 @@ async def test_burst_on_one_connection_is_served_after_a_pause_of_the_server(tmp
 
 
 def test_one_connection_cannot_make_grpc_cancel_the_calls_of_others():
+    """All streams of a connection fit into the queue of calls that have not been accepted."""
     options = dict(credentials.SERVER_OPTIONS)
     assert options["grpc.server.max_pending_requests"] > options["grpc.max_concurrent_streams"]
