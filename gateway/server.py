@@ -287,6 +287,7 @@ class Gateway:
             options.smtp_relay,
             local_delivery,
             SenderRules(self._client, addresses),
+            addresses,
             self._metrics,
         )
         lmtp = Lmtp(

@@ -29,6 +29,13 @@ Body:
 Sending:
   compose           builds messages, and strictly checks the header of a submitted one
 
+Reports:
+  delivery_reports  parses bounces, other delivery status notifications and complaints
+  report_senders    decides from the header whether a message may be a report
+  report_parts      divides a report into its sections
+  report_text       reads a bounce that has only an explanation
+  status_codes      finds enhanced status codes, and tells permanent from temporary failures
+
 IMAP:
   imap              formats ENVELOPE and BODYSTRUCTURE
 

@@ -24,7 +24,7 @@ from mailraft.accounts.queue.entries import (
     EntryRef,
     now_ms,
 )
-from mailraft.accounts.submissions import history, records, status
+from mailraft.accounts.submissions import batches, history, records, status
 from mailraft.accounts.submissions.access import AccountAccess, call_store
 from mailraft.accounts.submissions.attachments import collect_chunks
 from mailraft.accounts.submissions.composing import compose
@@ -59,6 +59,7 @@ SCHEDULE_MAX_DAYS: Final = 366
 CONCURRENT_SENDS_MAX: Final = 32  # This limit applies to each account.
 _YEAR_2000_MS: Final = 946_684_800_000
 _DATE_TOLERANCE_MS: Final = 300_000
+_HISTORY_PREFIXES: Final = (records.RECORDS_PREFIX, records.INDEX_PREFIX, batches.PREFIX)
 _T = TypeVar("_T")
 
 
@@ -310,13 +311,14 @@ class Submitter:
         kind = SUBMIT_KIND if self._uses_relay(access) else LOCAL_SUBMIT_KIND
         ref = EntryRef(access.account_id, access.account.incarnation, kind, record.submission_id)
         changes: list[DocumentChange] = [records.build_put(record), records.build_index_put(record)]
+        changes.append(batches.build_put(record))
         changes += await prepare_entry(access.store, ref, record, message)
         write = partial(_write, write_changes, changes)
         try:
             response = await counter.commit(access, record, write)
         except errors.LimitReachedError as error:
             collection = error.metadata.get("collection")
-            if f"{collection}/" not in (records.RECORDS_PREFIX, records.INDEX_PREFIX):
+            if f"{collection}/" not in _HISTORY_PREFIXES:
                 raise
             await counter.make_space(access)
             response = await counter.commit(access, record, write)

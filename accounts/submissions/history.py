@@ -14,7 +14,7 @@ from typing import Final
 from mailraft.accounts.conflicts import retry_on_conflict
 from mailraft.accounts.document_batches import write_in_batches
 from mailraft.accounts.queue.entries import now_ms
-from mailraft.accounts.submissions import records
+from mailraft.accounts.submissions import batches, records
 from mailraft.client import AsyncClient, Consistency, DeleteDocument, PutDocument, errors
 from mailraft.v1.account_pb2 import Account
 from mailraft.v1.document_pb2 import Document
@@ -119,5 +119,6 @@ async def _remove(client: AsyncClient, account_id: str, names: list[str]) -> Non
     # A later submission with the same Message-ID keeps its document in the index.
     documents = [each for each in index.values() if each.content in ids]
     documents += found.values()
-    changes = [DeleteDocument(each.name, if_etag=each.etag) for each in documents]
+    changes = [DeleteDocument(batches.format_name(each)) for each in removed]
+    changes += [DeleteDocument(each.name, if_etag=each.etag) for each in documents]
     await write_in_batches(client, account_id, changes)

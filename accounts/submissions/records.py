@@ -16,6 +16,7 @@ from typing import Any, Final
 
 from mailraft.accounts.queue.entries import now_ms
 from mailraft.client import AsyncClient, Consistency, PutDocument, UpdateDocument, errors
+from mailraft.mime.status_codes import is_permanent
 from mailraft.v1 import document_pb2
 from mailraft.wire.submissions import PREFIX
 
@@ -58,6 +59,12 @@ class RecipientRecord:
     time_ms: int = 0
     # A delivery report can overtake the relay's reply. Its state then takes the place of RELAYED.
     reported_state: str = ""
+    complaint_ms: int = 0  # This is the time of the first complaint by this recipient, or 0.
+
+    @property
+    def has_failed_permanently(self) -> bool:
+        """Whether the mail has failed for a reason that a later attempt would meet again."""
+        return self.state is RecipientState.FAILED and is_permanent(self.status_code)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -80,6 +87,7 @@ class SubmissionRecord:
     identity_id: str = ""
     email_id: str = ""
     email_incarnation: str = ""  # In any other incarnation, email_id names another message.
+    complaint_ms: int = 0  # This is the time of the first complaint by anybody, or 0.
     etag: str = ""
 
     @property
@@ -148,14 +156,22 @@ def is_submission_id(text: str) -> bool:
 
 def format_index_name(message_id: str) -> str:
     """Return the name of the document that leads from a Message-ID to its latest submission."""
+    return INDEX_PREFIX + hash_message_id(message_id)
+
+
+def hash_message_id(message_id: str) -> str:
+    """Return a key of fixed length for a Message-ID, whose angle brackets are optional."""
     bare = message_id.strip().strip("<>").encode(errors="replace")
-    return INDEX_PREFIX + hashlib.sha256(bare).hexdigest()[:32]
+    return hashlib.sha256(bare).hexdigest()[:32]
 
 
 def build_put(record: SubmissionRecord) -> PutDocument:
     """Return the change that stores a record, unless another writer has stored it meanwhile."""
     members = asdict(record)
     del members["etag"]
+    for each in (members, *members["recipients"]):
+        if not each["complaint_ms"]:  # Few records have a complaint.
+            del each["complaint_ms"]
     return PutDocument(
         RECORDS_PREFIX + record.submission_id,
         _encode_json(members),
@@ -180,8 +196,13 @@ def build_index_put(record: SubmissionRecord) -> PutDocument:
     return PutDocument(
         format_index_name(record.message_id),
         record.submission_id.encode(),
-        expire_time_ms=_compute_expiry_ms(record, record.release_ms),
+        expire_time_ms=compute_index_expiry_ms(record),
     )
+
+
+def compute_index_expiry_ms(record: SubmissionRecord) -> int:
+    """Return the expiry time of a document that leads to a record."""
+    return _compute_expiry_ms(record, record.release_ms)
 
 
 def decode_record(document: document_pb2.Document) -> SubmissionRecord:

@@ -78,6 +78,7 @@ def format_record(record: SubmissionRecord) -> pb.Submission:
         created_time_ms=record.created_ms,
         send_time_ms=record.release_ms,
         delegate_account_id=record.delegate_id,
+        complaint_time_ms=record.complaint_ms,
     )
     for each in record.recipients:
         submission.recipients.add(
@@ -86,6 +87,8 @@ def format_record(record: SubmissionRecord) -> pb.Submission:
             status_code=each.status_code,
             detail=each.detail,
             update_time_ms=each.time_ms or record.created_ms,
+            permanent_failure=each.has_failed_permanently,
+            complaint_time_ms=each.complaint_ms,
         )
     return submission
 

@@ -19,6 +19,7 @@ def load_smtp_relay(settings: SmtpRelaySettings) -> SmtpRelay | None:
         settings.smtp_relay,
         starttls=settings.smtp_relay_starttls,
         implicit_tls=settings.smtp_relay_implicit_tls,
+        verp=settings.smtp_relay_verp,
         authorities=load_authorities("smtp_relay_ca_file", settings.smtp_relay_ca_file),
         username=settings.smtp_relay_username,
         password=password,

@@ -1,4 +1,4 @@
-"""Applies returning delivery reports to the status of submissions.
+"""Applies returning delivery reports and complaints to the status of submissions.
 
 Anybody can send a report. It therefore has to name a submission and one of its recipients, and has
 to arrive where the bounces of that submission go. It never keeps queued mail from being sent, and
@@ -17,11 +17,13 @@ from typing import Final
 
 from mailraft.accounts.addresses.resolver import AddressResolver
 from mailraft.accounts.conflicts import retry_on_conflict
-from mailraft.accounts.queue.entries import SUBMIT_KIND, EntryRef, is_claimed
+from mailraft.accounts.queue.entries import SUBMIT_KIND, EntryRef, is_claimed, now_ms
 from mailraft.accounts.retry import write_once
 from mailraft.accounts.shares.senders import list_delegated_senders
 from mailraft.accounts.submissions import records
+from mailraft.accounts.submissions.batches import find_batch
 from mailraft.accounts.submissions.records import RecipientRecord, RecipientState, SubmissionRecord
+from mailraft.accounts.submissions.return_paths import parse_return_path
 from mailraft.client import AsyncClient, Consistency, errors
 from mailraft.gateway.common.metrics import GatewayMetrics
 from mailraft.gateway.common.spool import SpooledMessage, SpoolExtent
@@ -44,6 +46,7 @@ _STATES: Final = {
     "delayed": RecipientState.RELAYED,
     "delivered": RecipientState.DELIVERED,
 }
+_UNSENT_STATES: Final = (RecipientState.QUEUED, RecipientState.DEFERRED, RecipientState.CANCELLED)
 # A retry of the delivery would meet these errors again.
 _PERMANENT_ERRORS: Final = (
     errors.InternalError,
@@ -64,28 +67,60 @@ class BounceMatcher:
         self._addresses = addresses
         self._metrics = metrics
 
-    async def apply(self, data: SpoolExtent, recipients: Sequence[ResolvedRecipient]) -> None:
+    async def apply(
+        self, data: SpoolExtent, recipients: Sequence[ResolvedRecipient], *, has_null_sender: bool
+    ) -> None:
         """Process a message that may be a report. Raises MailraftError if it must be retried."""
         accepted = [each for each in recipients if not each.refusal]
         if not any(map(_may_have_submissions, accepted)):
             return
         beginning = SpooledMessage([data]).read(0, REPORT_MAX_BYTES)
-        report = await asyncio.to_thread(parse_status_notification, beginning)
+        try:
+            report = await asyncio.to_thread(
+                parse_status_notification, beginning, has_null_sender=has_null_sender
+            )
+        except Exception:
+            # Every retry would fail in the same way, until the MTA gives up on the message.
+            log.exception("a possible delivery report could not be parsed")
+            return
         if report is None:
             return
-        if not records.is_submission_id(report.envelope_id.lower()) and not report.message_id:
-            return
         try:
-            await self._apply_report(report, accepted)
+            for candidate in self._list_candidates(report, accepted):
+                if await self._apply_report(candidate, accepted):
+                    break
         except _PERMANENT_ERRORS as error:
             log.warning("a delivery report was not matched with its submission: %s", error)
 
+    def _list_candidates(
+        self, report: StatusNotification, recipients: Sequence[ResolvedRecipient]
+    ) -> list[StatusNotification]:
+        """Return a report once for each way in which it may identify its submission.
+
+        `envelope_id` is the ID of a submission in each result, or else empty.
+        """
+        envelope_id = report.envelope_id.lower()
+        if records.is_submission_id(envelope_id):
+            return [report._replace(envelope_id=envelope_id)]
+        candidates = []
+        addresses = [each.path.original_recipient for each in recipients]
+        addresses += [each.path.address for each in recipients]
+        for address in addresses:
+            if submission_id := parse_return_path(address, self._addresses.delimiter):
+                candidates.append(report._replace(envelope_id=submission_id))
+                break
+        # A service's own address extension can look like the ID of a submission.
+        if report.message_id:
+            candidates.append(report._replace(envelope_id=""))
+        return candidates
+
     async def _apply_report(
         self, report: StatusNotification, recipients: Sequence[ResolvedRecipient]
-    ) -> None:
+    ) -> bool:
+        """Apply a report, and return whether its submission was found."""
         receivers = {target.account_id for each in recipients for target in each.destinations}
         if await self._search(report, receivers, receivers):
-            return
+            return True
         # The record of mail that a user has sent as a team can be in the user's own account.
         list_delegates = partial(list_delegated_senders, self._client)
         addresses = {each.path.address for each in recipients}
@@ -93,7 +128,7 @@ class BounceMatcher:
         senders: set[str] = set()
         for address in sorted(addresses - {""})[:ADDRESSES_MAX]:
             senders.update(await self._addresses.find_senders(address, list_delegates))
-        await self._search(report, senders - receivers, receivers)
+        return await self._search(report, senders - receivers, receivers)
 
     async def _search(
         self, report: StatusNotification, account_ids: Collection[str], receivers: set[str]
@@ -132,11 +167,11 @@ class BounceMatcher:
     async def _find_record(
         self, report: StatusNotification, account_id: str
     ) -> SubmissionRecord | None:
-        envelope_id = report.envelope_id.lower()
         try:
-            if records.is_submission_id(envelope_id):
-                return await records.read_record(self._client, account_id, envelope_id)
-            return await records.find_by_message_id(self._client, account_id, report.message_id)
+            if report.envelope_id:
+                return await records.read_record(self._client, account_id, report.envelope_id)
+            addresses = _list_addresses(report)
+            return await find_batch(self._client, account_id, report.message_id, addresses)
         except (errors.AccountNotFoundError, errors.AccountNotAllowedError):
             return None
 
@@ -151,18 +186,13 @@ class BounceMatcher:
         record = await records.read_record(self._client, account_id, submission_id)
         if record is None:
             return
-        reported = _match_recipients(report, record)
-        recipients = []
-        outcomes: Counter[str] = Counter()
-        for old in record.recipients:
-            result = reported.get(fold(old.address))
-            new = _apply_result(old, result, is_sending=is_sending) if result else old
-            if result and replace(new, time_ms=old.time_ms) != old:
-                outcomes[result.action] += 1
-            recipients.append(new)
+        if report.is_complaint:
+            updated, outcomes = _apply_complaint(report, record)
+        else:
+            updated, outcomes = _apply_results(report, record, is_sending=is_sending)
         if not outcomes:
             return
-        change = records.build_put(replace(record, recipients=tuple(recipients)))
+        change = records.build_put(updated)
         await write_once(self._client.write_documents, account_id, [change])
         for outcome, count in outcomes.items():
             self._metrics.submission_recipients.labels(outcome).inc(count)
@@ -182,6 +212,54 @@ def _may_have_submissions(recipient: ResolvedRecipient) -> bool:
     if len(set(map(fold, addresses))) > 1:
         return True
     return local.account.grants > 0 or records.COLLECTION in local.account.document_collections
+
+
+def _list_addresses(report: StatusNotification) -> set[str]:
+    """Return the folded addresses that a report names."""
+    addresses = {fold(each.original_address) for each in report.recipients}
+    addresses.update(fold(each.final_address) for each in report.recipients)
+    return addresses - {""}
+
+
+def _apply_complaint(
+    report: StatusNotification, record: SubmissionRecord
+) -> tuple[SubmissionRecord, Counter[str]]:
+    """Return a record with a complaint, and the number of changes. A repetition changes nothing."""
+    if all(each.state in _UNSENT_STATES for each in record.recipients):
+        return record, Counter()
+    addresses = _list_addresses(report)
+    if len(record.recipients) == 1:  # Many providers redact the address (RFC 6590).
+        addresses = {fold(record.recipients[0].address)}
+    time_ms = now_ms()
+    count = 0
+    recipients = []
+    for old in record.recipients:
+        # The result of the next attempt replaces the whole status of a pending recipient.
+        is_sent = old.state not in _UNSENT_STATES
+        is_new = is_sent and fold(old.address) in addresses and not old.complaint_ms
+        count += is_new
+        recipients.append(replace(old, complaint_ms=time_ms) if is_new else old)
+    if not count and record.complaint_ms:
+        return record, Counter()
+    first_ms = record.complaint_ms or time_ms
+    updated = replace(record, recipients=tuple(recipients), complaint_ms=first_ms)
+    return updated, Counter(complained=max(count, 1))
+
+
+def _apply_results(
+    report: StatusNotification, record: SubmissionRecord, *, is_sending: bool
+) -> tuple[SubmissionRecord, Counter[str]]:
+    """Return a record with the results of a report, and the number of changes by action."""
+    reported = _match_recipients(report, record)
+    recipients = []
+    outcomes: Counter[str] = Counter()
+    for old in record.recipients:
+        result = reported.get(fold(old.address))
+        new = _apply_result(old, result, is_sending=is_sending) if result else old
+        if result and replace(new, time_ms=old.time_ms) != old:
+            outcomes[result.action] += 1
+        recipients.append(new)
+    return replace(record, recipients=tuple(recipients)), outcomes
 
 
 def _match_recipients(
@@ -205,6 +283,7 @@ def _apply_result(
 ) -> RecipientRecord:
     detail = result.diagnostic or f"a delivery report has the action {result.action}"
     new = records.build_status(old.address, _STATES[result.action], result.status_code, detail)
+    new = replace(new, complaint_ms=old.complaint_ms)
     if old.state in (RecipientState.RELAYED, RecipientState.UNKNOWN):
         return new
     if old.state.is_pending and is_sending and old.reported_state in ("", RecipientState.RELAYED):

@@ -8,6 +8,7 @@ from email.utils import parsedate_to_datetime
 from typing import Final
 
 from mailraft.gateway.common.spool import SpooledMessage, SpoolExtent
+from mailraft.mime.report_senders import classify_sender
 
 HEADER_MAX_BYTES: Final = 64 * 1024
 QUEUE_ID_PATTERN: Final = r"[0-9A-Za-z.-]{1,40}"
@@ -30,9 +31,9 @@ class ReceivedHeader:
         self._received = self._find_field(b"\nreceived:")
         self.message_id = self._find_field(b"\nmessage-id:").decode(errors="replace")
 
-    def may_be_report(self) -> bool:
-        """Return whether the message has to be parsed to rule out a delivery report."""
-        return b"multipart/report" in self._folded
+    def may_be_report(self, *, has_null_sender: bool) -> bool:
+        """Return whether the message has to be parsed to rule out a bounce or a complaint."""
+        return classify_sender(self._folded, has_null_sender=has_null_sender) is not None
 
     def find_queue_id(self) -> str:
         """Return the MTA's queue id from the topmost Received field, or "" if it has none."""

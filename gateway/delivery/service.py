@@ -52,6 +52,11 @@ class DeliveryEnvelope(NamedTuple):
     envelope_id: str = ""
     request_id: bytes | None = None
 
+    @property
+    def has_null_sender(self) -> bool:
+        """Whether an MTA has passed the null sender, which a caller of the API may merely omit."""
+        return not self.sender and self.request_id is None
+
     def describe(self, header: ReceivedHeader, size_bytes: int) -> LoggedMessage:
         """Return the fields that identify the message in the mail log."""
         queue_id = self.queue_id or header.find_queue_id()
@@ -167,9 +172,9 @@ class LocalDelivery:
             originals.update(dict.fromkeys(each.destinations, each.path.original_recipient))
         shared = {target for each in recipients if each.is_list for target in each.destinations}
         # The status changes first, so that it is current when a service learns of the report.
-        report_failure = (
-            await self._apply_report(data, recipients) if header.may_be_report() else ""
-        )
+        report_failure = ""
+        if header.may_be_report(has_null_sender=envelope.has_null_sender):
+            report_failure = await self._apply_report(envelope, data)
         results = await self._deliverer.deliver(messages, local, shared, originals)
         outcomes = []
         pacer = Pacer()
@@ -194,12 +199,12 @@ class LocalDelivery:
             await self._quota_warnings.check(delivered, size_bytes)
         return outcomes
 
-    async def _apply_report(
-        self, data: SpoolExtent, recipients: Sequence[ResolvedRecipient]
-    ) -> str:
+    async def _apply_report(self, envelope: DeliveryEnvelope, data: SpoolExtent) -> str:
         """Update the submission that a report concerns. Return a reply if that must be retried."""
         try:
-            await self._bounces.apply(data, recipients)
+            await self._bounces.apply(
+                data, envelope.recipients, has_null_sender=envelope.has_null_sender
+            )
         except errors.MailraftError as error:
             return error_to_reply(error)
         return ""

@@ -9,6 +9,7 @@ from __future__ import annotations
 from contextlib import aclosing
 from typing import Final
 
+from mailraft.accounts.addresses.resolver import AddressResolver
 from mailraft.accounts.queue.entries import LOCAL_SUBMIT_KIND, SUBMIT_KIND
 from mailraft.accounts.submissions.records import RecipientState
 from mailraft.accounts.submissions.senders import SenderRules
@@ -38,6 +39,7 @@ def register_submission_handlers(
     relay: SmtpRelay | None,
     delivery: LocalDelivery,
     senders: SenderRules,
+    addresses: AddressResolver,
     metrics: GatewayMetrics,
 ) -> None:
     """Let the queue of a gateway process the kinds of submissions that it can release."""
@@ -45,7 +47,9 @@ def register_submission_handlers(
     transports: dict[str, SubmissionTransport] = {}
     transports[LOCAL_SUBMIT_KIND] = LocalTransport(delivery, check).send
     if relay is not None:
-        transports[SUBMIT_KIND] = RelayTransport(relay, outbox.policy.hostname, check).send
+        transports[SUBMIT_KIND] = RelayTransport(
+            relay, outbox.policy.hostname, check, addresses
+        ).send
     for kind, transport in transports.items():
         handler = SubmissionHandler(transport, senders, outbox.policy, metrics)
         outbox.queue.register(kind, handler, SUBMISSION_POLICY)

@@ -6,7 +6,9 @@ from collections.abc import AsyncGenerator
 from contextlib import aclosing
 from typing import Final
 
+from mailraft.accounts.addresses.resolver import AddressResolver
 from mailraft.accounts.submissions.records import RecipientState
+from mailraft.accounts.submissions.return_paths import format_return_path
 from mailraft.gateway.outgoing.release_status import ReleaseStatus
 from mailraft.gateway.outgoing.sender_check import SenderCheck
 from mailraft.gateway.outgoing.smtp import SmtpRelay, SmtpReply, SmtpSession
@@ -55,31 +57,40 @@ class _QueuedMessage:
 class RelayTransport:
     """The transport for the submissions that a gateway with a relay has accepted."""
 
-    def __init__(self, relay: SmtpRelay, hostname: str, sender_check: SenderCheck) -> None:
+    def __init__(
+        self, relay: SmtpRelay, hostname: str, sender_check: SenderCheck, addresses: AddressResolver
+    ) -> None:
         self._relay = relay
         self._hostname = hostname
         self._sender_check = sender_check
+        self._addresses = addresses
 
     async def send(self, status: ReleaseStatus) -> None:
         """Send a submission to its pending recipients."""
         message = _QueuedMessage(status.claim, self._sender_check)
         await message.inspect()
+        sender = status.record.sender
+        if self._relay.verp:
+            sender = format_return_path(status.record, self._addresses.delimiter)
         pending = status.record.list_pending()
         while remaining := [each for each in pending if each not in status.results]:
             async with self._relay.connect(self._hostname) as session:
-                await _run_transaction(session, message, remaining, status)
+                await _run_transaction(session, message, sender, remaining, status)
             await status.store_sent()
 
 
 async def _run_transaction(
-    session: SmtpSession, message: _QueuedMessage, addresses: list[str], status: ReleaseStatus
+    session: SmtpSession,
+    message: _QueuedMessage,
+    sender: str,
+    addresses: list[str],
+    status: ReleaseStatus,
 ) -> None:
     """Send the message to as many addresses as the relay takes. At least one gets a result."""
     if not session.supports("smtputf8"):
         international = [each for each in addresses if not each.isascii()]
         status.add(international, RecipientState.FAILED, "5.6.7", _NO_SMTPUTF8)
         addresses = [each for each in addresses if each.isascii()]
-    sender = status.record.sender
     has_ascii_envelope = all(each.isascii() for each in (sender, *addresses))
     reply = await session.begin(
         sender,

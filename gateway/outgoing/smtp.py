@@ -104,7 +104,8 @@ class SmtpRelay:
     """The MTA that takes outgoing mail, at HOST:PORT or at the path of a Unix socket.
 
     With `starttls` or `implicit_tls`, the relay needs a certificate that `authorities` trusts, or
-    else the system. With `username`, the gateway logs in, which requires TLS.
+    else the system. With `username`, the gateway logs in, which requires TLS. With `verp`, the
+    envelope sender of a submission identifies it.
     """
 
     address: str
@@ -113,6 +114,7 @@ class SmtpRelay:
     authorities: ssl.SSLContext | None = None
     username: str = ""
     password: str = field(default="", repr=False)
+    verp: bool = False
 
     def __post_init__(self) -> None:
         if self.username and not (self.starttls or self.implicit_tls):

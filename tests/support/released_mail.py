@@ -35,7 +35,9 @@ class ReleaseSite:
         self.client = api.connect()
         self.registry = CollectorRegistry()
 
-    async def start_gateway(self, *, has_relay: bool = True, **policy: float) -> None:
+    async def start_gateway(
+        self, *, has_relay: bool = True, verp: bool = False, **policy: float
+    ) -> None:
         """Start a gateway, which serves the following calls. It retries only after a flush."""
         defaults = {
             "poll_interval_s": 0.05,
@@ -49,7 +51,7 @@ class ReleaseSite:
             await self.api.start_gateway(
                 domains=["example.org"],
                 lmtp="127.0.0.1:0",
-                smtp_relay=SmtpRelay(self.relay.address) if has_relay else None,
+                smtp_relay=SmtpRelay(self.relay.address, verp=verp) if has_relay else None,
                 registry=self.registry,
             )
         self.client = self.api.connect(via="gateway")

@@ -100,6 +100,7 @@ class Submission(_message.Message):
     CREATED_TIME_MS_FIELD_NUMBER: _builtins.int
     SEND_TIME_MS_FIELD_NUMBER: _builtins.int
     DELEGATE_ACCOUNT_ID_FIELD_NUMBER: _builtins.int
+    COMPLAINT_TIME_MS_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """The ID stays the same if the account is renamed or restored."""
     message_id: _builtins.str
@@ -119,6 +120,10 @@ class Submission(_message.Message):
     """The account of the principal who sent the message. Empty if that was the owner, or if the call
     had no principal.
     """
+    complaint_time_ms: _builtins.int
+    """The time at which the first complaint (RFC 5965) about the message arrived, or 0. It is also set
+    if the complaint does not reveal which recipient has complained.
+    """
     @_builtins.property
     def recipients(self) -> _containers.RepeatedCompositeFieldContainer[Global___RecipientStatus]:
         """The envelope recipients, including those of Bcc."""
@@ -135,10 +140,11 @@ class Submission(_message.Message):
         created_time_ms: _builtins.int = ...,
         send_time_ms: _builtins.int = ...,
         delegate_account_id: _builtins.str = ...,
+        complaint_time_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["created_time_ms", b"created_time_ms", "delegate_account_id", b"delegate_account_id", "header_message_id", b"header_message_id", "id", b"id", "mail_from", b"mail_from", "message_id", b"message_id", "recipients", b"recipients", "send_time_ms", b"send_time_ms", "thread_id", b"thread_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["complaint_time_ms", b"complaint_time_ms", "created_time_ms", b"created_time_ms", "delegate_account_id", b"delegate_account_id", "header_message_id", b"header_message_id", "id", b"id", "mail_from", b"mail_from", "message_id", b"message_id", "recipients", b"recipients", "send_time_ms", b"send_time_ms", "thread_id", b"thread_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -155,6 +161,8 @@ class RecipientStatus(_message.Message):
     STATUS_CODE_FIELD_NUMBER: _builtins.int
     DETAIL_FIELD_NUMBER: _builtins.int
     UPDATE_TIME_MS_FIELD_NUMBER: _builtins.int
+    PERMANENT_FAILURE_FIELD_NUMBER: _builtins.int
+    COMPLAINT_TIME_MS_FIELD_NUMBER: _builtins.int
     email: _builtins.str
     state: Global___RecipientState.ValueType
     status_code: _builtins.str
@@ -163,6 +171,13 @@ class RecipientStatus(_message.Message):
     """The reply of the relay, the diagnostic of a bounce, or another explanation for the user."""
     update_time_ms: _builtins.int
     """The time of the last change of this status."""
+    permanent_failure: _builtins.bool
+    """True if the state is FAILED and the same mail would fail again later. It is false after a
+    temporary failure, such as a full mailbox or an expiry in a queue. The cause can be the message
+    or its sender, as with the status codes 5.6.x and 5.7.x, and need not be the address.
+    """
+    complaint_time_ms: _builtins.int
+    """The time at which the first complaint of this recipient arrived, or 0. It changes no state."""
     def __init__(
         self,
         *,
@@ -171,10 +186,12 @@ class RecipientStatus(_message.Message):
         status_code: _builtins.str = ...,
         detail: _builtins.str = ...,
         update_time_ms: _builtins.int = ...,
+        permanent_failure: _builtins.bool = ...,
+        complaint_time_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["detail", b"detail", "email", b"email", "state", b"state", "status_code", b"status_code", "update_time_ms", b"update_time_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["complaint_time_ms", b"complaint_time_ms", "detail", b"detail", "email", b"email", "permanent_failure", b"permanent_failure", "state", b"state", "status_code", b"status_code", "update_time_ms", b"update_time_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -31,6 +31,11 @@ class SmtpRelaySettings(ProcessSettings):
     """The name with which the gateway logs in to `smtp_relay`. A login requires TLS."""
     smtp_relay_password_file: Path | None = None
     """File with the password of `smtp_relay_username`."""
+    smtp_relay_verp: bool = False
+    """Add the ID of a submission to its envelope sender, as an address extension.
+
+    Bounces are then matched even if the relay replaces the Message-ID.
+    """
 
     @model_validator(mode="after")
     def _check_relay_security(self) -> Self:

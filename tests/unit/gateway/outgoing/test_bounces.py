@@ -5,16 +5,22 @@ from __future__ import annotations
 import asyncio
 import base64
 import random
+import smtplib
 from collections.abc import AsyncIterator
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
+from mailraft.accounts.addresses.delimiter import RecipientDelimiter
 from mailraft.accounts.addresses.directory import FORWARD_ATTRIBUTE, FORWARD_ONLY_ATTRIBUTE
 from mailraft.accounts.renaming.account import rename_account
 from mailraft.accounts.scripts.store import AccountScripts
+from mailraft.accounts.submissions.records import SubmissionRecord
+from mailraft.accounts.submissions.return_paths import format_return_path
 from mailraft.client import errors
 from mailraft.client.ids import request_ids
+from mailraft.gateway.delivery import bounces
 from mailraft.gateway.delivery.bounces import BounceMatcher
 from mailraft.mime.delivery_reports import parse_status_notification
 from mailraft.v1 import common_pb2, rights_pb2
@@ -169,7 +175,7 @@ async def test_a_failed_update_defers_only_reports(
 ) -> None:
     """The retry stores the status and no second copy, and other mail is never examined."""
 
-    async def fail(*_: object) -> None:
+    async def fail(*_: object, **__: object) -> None:
         raise errors.UnavailableError("no leader")
 
     sent = await site.send(CAROL)
@@ -187,6 +193,130 @@ async def test_a_failed_update_defers_only_reports(
     assert len(await site.read_inbox()) == 1
 
 
+def build_text_bounce(recipient: str, message_id: str, author: str = "MAILER-DAEMON@x") -> bytes:
+    """Return a bounce that has only an explanation and the returned header."""
+    return (
+        f"From: {author}\r\n\r\nYour mail could not be delivered.\r\n\r\n<{recipient}>: "
+        f"552 5.2.2 no space\r\n\r\nMessage-ID: <{message_id}>\r\nTo: {CAROL}, {DAVE}\r\n"
+    ).encode()
+
+
+def build_complaint(message_id: str, recipient: str = "redacted@example.com") -> bytes:
+    """Return an abuse report (RFC 5965)."""
+    return (
+        "Content-Type: multipart/report; report-type=feedback-report; boundary=b\r\n\r\n"
+        "--b\r\nContent-Type: message/feedback-report\r\n\r\n"
+        f"Feedback-Type: abuse\r\nOriginal-Rcpt-To: <{recipient}>\r\n"
+        f"--b\r\nContent-Type: message/rfc822\r\n\r\nMessage-ID: <{message_id}>\r\n--b--\r\n"
+    ).encode()
+
+
+def deliver_with_null_sender(address: str, raw: bytes) -> None:
+    """Deliver a message to Anna over LMTP."""
+    host, _, port = address.rpartition(":")
+    with smtplib.LMTP(host, int(port), local_hostname="mx", timeout=120) as connection:
+        connection.sendmail("", [ANNA], raw)
+
+
+async def read_complaints(site: ReleaseSite, submission_id: str) -> list[bool]:
+    """Return whether the submission has a complaint, followed by the same for each recipient."""
+    current = await site.client.get_submission(ANNA, submission_id)
+    return [each.complaint_time_ms > 0 for each in (current, *current.recipients)]
+
+
+async def test_bounce_in_text_marks_only_its_recipient(site: ReleaseSite) -> None:
+    """A person's copy of the text changes nothing, and a full mailbox is a temporary failure."""
+    sent = await site.send(CAROL, DAVE)
+    await site.wait_for_queue()
+    deliver = site.client.deliver_to_addresses
+    await deliver(build_text_bounce(CAROL, sent.header_message_id, author=BOB), ANNA)
+    await deliver(build_text_bounce("other@example.com", sent.header_message_id), ANNA)
+    assert await site.read_status(sent) == [RELAYED, RELAYED]
+    # Over LMTP, the null sender suffices to identify a mail system.
+    bounce = build_text_bounce(DAVE, sent.header_message_id, author="no-reply@example.com")
+    await asyncio.to_thread(deliver_with_null_sender, site.api.addresses["lmtp"], bounce)
+    assert await site.read_status(sent) == [RELAYED, "FAILED 5.2.2"]
+    await deliver(build_report(sent.id), ANNA)
+    current = await site.client.get_submission(ANNA, sent.id)
+    assert [each.permanent_failure for each in current.recipients] == [True, False]
+
+
+async def test_reports_find_their_batch(site: ReleaseSite) -> None:
+    """Of the submissions with one Message-ID, only the one with the named recipient changes."""
+    rest = b"Message-ID: <news@example.org>\r\n\r\nHello\r\n"
+    first = await site.send(CAROL, rest=rest)
+    last = await site.send(DAVE, rest=rest)
+    await site.wait_for_queue()
+    await site.client.deliver_to_addresses(build_report("", message_id="news@example.org"), ANNA)
+    assert await site.read_status(first) == [FAILED]
+    assert await site.read_status(last) == [RELAYED]
+    await site.client.deliver_to_addresses(build_complaint("news@example.org"), ANNA)
+    assert await read_complaints(site, last.id) == [False, False]
+
+
+async def test_complaints_are_recorded(site: ReleaseSite) -> None:
+    """A concealed recipient is known only if there is no other, and a bounce keeps the mark."""
+    single = await site.send(CAROL)
+    several = await site.send(CAROL, DAVE)
+    await site.wait_for_queue()
+    deliver = site.client.deliver_to_addresses
+    await deliver(build_complaint(single.header_message_id), ANNA)
+    assert await read_complaints(site, single.id) == [True, True]
+    await deliver(build_complaint(several.header_message_id), ANNA)
+    assert await read_complaints(site, several.id) == [True, False, False]
+    await deliver(build_complaint(several.header_message_id, DAVE), ANNA)
+    assert await site.read_status(several) == [RELAYED, RELAYED]
+    await deliver(build_report(several.id, DAVE), ANNA)
+    assert await read_complaints(site, several.id) == [True, False, True]
+
+
+async def test_return_path_identifies_the_submission(tmp_path: Path) -> None:
+    """With VERP, a bounce needs no known Message-ID. A sender's own extension is kept."""
+    async with run_release_site(tmp_path) as site:
+        await site.start_gateway(verp=True)
+        sent = await site.send(CAROL)
+        await site.wait_for_queue()
+        extended = f"anna+{'a' * 36}@example.org"
+        own = await site.send(CAROL, mail_from=extended)
+        await site.wait_for_queue()
+        return_path = f"anna+{sent.id}@example.org"
+        senders = [each.split()[1] for each in site.list_commands("MAIL")]
+        assert senders == [f"FROM:<{return_path}>", f"FROM:<{extended}>"]
+        deliver = site.client.deliver_to_addresses
+        await deliver(build_report("", message_id="replaced@relay.example"), return_path)
+        await deliver(build_report("", message_id=own.header_message_id), extended)
+        assert await site.read_status(sent) == [FAILED]
+        assert await site.read_status(own) == [FAILED]
+        assert len(await site.read_inbox()) == 2
+
+
+@pytest.mark.parametrize(
+    ("sender", "characters", "expected"),
+    [
+        ("a" * 27 + "@x", "-+", "a" * 27 + "-" + "0" * 36 + "@x"),
+        ("a" * 28 + "@x", "+", "a" * 28 + "@x"),
+        ('"a b"@x', "+", '"a b"@x'),
+        ("a@x", "", "a@x"),
+    ],
+)
+def test_return_path_stays_a_valid_address(sender: str, characters: str, expected: str) -> None:
+    """The ID is added only if the result is short enough and leads back to the sender."""
+    record = SubmissionRecord(submission_id="0" * 36, sender=sender, recipients=())
+    assert format_return_path(record, RecipientDelimiter(characters)) == expected
+
+
+async def test_error_of_the_parser_fails_no_delivery(
+    site: ReleaseSite, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    """The message is stored, and the error is logged."""
+    sent = await site.send(CAROL)
+    await site.wait_for_queue()
+    monkeypatch.setattr(bounces, "parse_status_notification", Mock(side_effect=RecursionError))
+    await site.client.deliver_to_addresses(build_report(sent.id), ANNA)
+    assert len(await site.read_inbox()) == 1
+    assert "could not be parsed" in caplog.text
+
+
 @pytest.mark.parametrize("address", ["jö@example.com", r"<j\x{F6}@example.com>"])
 @pytest.mark.parametrize("encoding", [b"8bit", b"base64"])
 def test_international_reports_are_parsed(address: str, encoding: bytes) -> None:
@@ -202,7 +332,7 @@ def test_international_reports_are_parsed(address: str, encoding: bytes) -> None
         b"Content-Type: message/global\n\nMessage-Id:\n <1@x>\n\nMessage-Id: <2@x>"
         % (encoding, status)
     )
-    assert report == ("", "<1@x>", [("", "jö@example.com", "failed", "", "")])
+    assert report == ("", "<1@x>", [("", "jö@example.com", "failed", "", "")], False)
 
 
 def test_damaged_reports_raise_no_error() -> None:
