@@ -101,3 +101,14 @@ async def test_a_starting_cluster_keeps_its_shared_port(tmp_path: Path) -> None:
                 tmp_path, LocalOptions(port=port, port_needed=True, processes=2)
             ):
                 pass
+
+
+@pytest.mark.parametrize(("nodes", "replicas"), [(None, 1), (3, 3)])
+def test_the_nodes_of_one_host_share_no_shard(
+    tmp_path: Path, nodes: int | None, replicas: int
+) -> None:
+    """The nodes of `--processes` have one host, whereas each of `--nodes` stands for a machine."""
+    LocalCluster(tmp_path, LocalOptions(nodes=nodes, processes=3))._prepare_map()
+    saved = mapfile.load(tmp_path / "map.json")
+    assert len(saved.nodes) == 3
+    assert {len(each.replicas) for each in saved.shards} == {replicas}

@@ -18,6 +18,7 @@ from mailraft.client import AsyncClient, Consistency, MailboxRole, errors, id_of
 from mailraft.gateway.common.spool import MIB, SpoolBudget
 from mailraft.gateway.common.stream import ProtocolStream
 from mailraft.gateway.lmtp.server import Lmtp
+from mailraft.node.mailstore import rules
 
 TEXT = b"Subject: hello\r\n\r\ntext\r\n"
 LARGE = TEXT + (b"x" * 78 + b"\r\n") * 15_000  # This is uploaded, because it exceeds 1 MiB.
@@ -155,6 +156,17 @@ async def test_an_upload_is_not_taken_for_a_delivery(
     assert await send(store, data) == [DELIVERED]
     [message] = await fetch_messages(store)
     assert message.endswith(b"Delivered-To: alice\r\n" + data)
+
+
+async def test_a_large_delivery_evicts_no_upload_of_the_recipient(
+    store: AsyncClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Incoming mail has a limit of its own, so a sender cannot remove a draft's attachment."""
+    monkeypatch.setattr(rules, "UPLOADS_PER_ACCOUNT_MAX", 1)
+    blob_id = await store.upload("alice", TEXT)
+    assert await send(store, LARGE) == [DELIVERED]
+    chunks = store.download("alice", "", blob_id=blob_id, consistency=Consistency.LINEARIZABLE)
+    assert [each async for each in chunks] == [TEXT]
 
 
 async def test_a_retry_across_an_upgrade(store: AsyncClient) -> None:

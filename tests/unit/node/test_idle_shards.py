@@ -214,3 +214,34 @@ async def test_an_idle_cluster_shows_each_change(
         report = await fetch_report(nodes, 1, report.replicas_version)
         assert {each.group for each in report.replicas} == set(groups) - {group}
         assert group not in node._runtime.host._commit_indexes
+
+
+@pytest.fixture
+async def isolated(tmp_path: Path) -> AsyncIterator[ThreeNodes]:
+    """Yield a cluster in which only n1 runs, so that no election or write changes its replicas."""
+    nodes = ThreeNodes(tmp_path, shards=FEW)
+    await nodes.start(1)
+    yield nodes
+    await nodes.stop(1)
+
+
+async def test_a_removed_replica_changes_the_version_of_the_reports(isolated: ThreeNodes) -> None:
+    """The controller would otherwise keep the replica's last report while the others are idle."""
+    node = isolated.running[1]
+    removed, *remaining = (replica.group for replica in node.replicas())
+    async with asyncio.timeout(SETTLE_S_MAX):
+        report = await fetch_report(isolated, 1)
+        while report.replicas:
+            report = await fetch_report(isolated, 1, report.replicas_version)
+    await node._runtime.run_between_steps(lambda: node._hosting.remove(removed))
+    report = await fetch_report(isolated, 1, report.replicas_version)
+    assert {each.group for each in report.replicas} == set(remaining)
+
+
+async def test_an_installed_snapshot_is_announced(isolated: ThreeNodes) -> None:
+    """A snapshot replaces the state without an applied entry, and none follows in an idle shard."""
+    node = isolated.running[1]
+    replica, *_ = node.replicas()
+    changed = node._runtime.changes.subscribe(includes_raft=False)
+    replica.on_snapshot_installed(replica.view, replica.applied_index)
+    assert changed == {replica.group}

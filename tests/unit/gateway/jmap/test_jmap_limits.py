@@ -13,10 +13,12 @@ from mailraft.gateway.jmap.core import buffers, limits
 from mailraft.gateway.jmap.core.errors import HttpProblemError, MethodError, SetError
 from mailraft.gateway.jmap.core.pointers import apply_patch
 from mailraft.gateway.jmap.core.request import parse_request
+from mailraft.gateway.jmap.exchange import HttpExchange
 from mailraft.gateway.jmap.message.fields import is_address
 from mailraft.gateway.jmap.message.parsing import BodyRequest, is_message, parse_email
 from mailraft.gateway.jmap.methods.table import METHODS
 from mailraft.wire import errors
+from mailraft.wire.limits import CHUNK_BYTES
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 JSON = {"Content-Type": "application/json"}
@@ -230,3 +232,21 @@ async def test_the_words_of_a_search_text_are_limited(user):
     """The gateway refuses them before it builds a condition for each."""
     assert (await user.call("Email/query", filter={"text": "a " * 128}))["ids"] == []
     assert await user.fail("Email/query", filter={"text": "a " * 129}) == "unsupportedFilter"
+
+
+async def test_a_download_has_no_seat_while_it_writes(site, user, monkeypatch):
+    """A client that stops reading at any chunk would otherwise delay the commands of others."""
+    content = bytes(3 * CHUNK_BYTES)
+    blob_id = await user.upload(content)
+    [gateway] = site.api.gateways
+    seat_counts = []
+    write = HttpExchange.write
+
+    async def count_seats_and_write(exchange, data):
+        seat_counts.append(len(gateway._admission._start_times_s))
+        await write(exchange, data)
+
+    monkeypatch.setattr(HttpExchange, "write", count_seats_and_write)
+    assert await user.download(blob_id) == (200, content)
+    assert len(seat_counts) > 1
+    assert not any(seat_counts)
