@@ -154,7 +154,7 @@ def _body_options(cache: Cache, options: StoreOptions) -> Options:
     # Bodies are already compressed when they enter the cluster.
     family.set_blob_compression_type(DBCompressionType.none())
     # With garbage collection enabled, every compaction would copy the oldest bodies even if none
-    # were deleted. RocksBackend.collect_garbage() enables it temporarily.
+    # were deleted. RocksBackend.collect_garbage() enables it for its own compaction.
     family.set_enable_blob_gc(False)
     return family
 

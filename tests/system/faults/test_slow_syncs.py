@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 import shutil
 import subprocess
 from pathlib import Path
@@ -25,9 +26,8 @@ pytestmark = [
 DELAY_MS = 100
 SETTLE_S = 5.0
 LARGE_MESSAGES = 32
-# Garbage collection has to change an option of RocksDB, for which rocksdict holds the GIL. Such a
-# change syncs the manifest, the new OPTIONS file and their directory.
-SYNCS_PER_OPTION_CHANGE = 3
+# RocksDB logs this if a compaction has written blob files, which only garbage collection does.
+RELOCATION = re.compile(r'"compaction_finished".*"num_blob_output_files": [1-9]')
 JOB_DEADLINE_S = 240.0  # A split waits for a minute before it deletes the moved accounts.
 
 
@@ -88,12 +88,13 @@ async def deliver_large_mail(cluster: LocalCluster) -> None:
 async def test_no_event_loop_waits_for_a_sync(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Only changes of RocksDB's options stop a process for a sync, and no shard has an election."""
+    """No sync stops a process, not even during garbage collection, and no shard has an election."""
     log = preload_slow_syncs(tmp_path, monkeypatch)
     options = LocalOptions(nodes=4, shards=1, imap_port=0, lmtp_port=0)
 
     async def has_collected_garbage() -> bool:
-        return "/OPTIONS-" in log.read_text()
+        logs = (tmp_path / "cluster").glob("**/db/LOG")
+        return any(RELOCATION.search(each.read_text()) for each in logs)
 
     async with LocalCluster(tmp_path / "cluster", options) as cluster:
         await cluster.wait_ready()
@@ -109,8 +110,5 @@ async def test_no_event_loop_waits_for_a_sync(
             syncs = log.read_text().splitlines()
             log.unlink()
     assert any("cluster-map" in each for each in syncs)
-    assert [each for each in syncs if each.startswith("loop")] == []
-    with_gil = [each for each in syncs if each.startswith("gil")]
-    option_changes = sum("/OPTIONS-" in each for each in with_gil)
-    assert len(with_gil) == SYNCS_PER_OPTION_CHANGE * option_changes, with_gil
+    assert [each for each in syncs if not each.startswith("background")] == []
     assert elections == expected

@@ -12,7 +12,7 @@ import pytest
 
 from engine_machines import GROUP, INITIAL_CONFIGURATION, REPLICA, append, apply, command
 from mailraft.node.common.interfaces import CompactLog, DeleteBody, LogBase
-from mailraft.node.engine import keys, rocks
+from mailraft.node.engine import forced_collection, keys, rocks
 from mailraft.node.engine.backend import DiskUsage
 from mailraft.node.engine.options import KIB, MIB, StoreOptions
 from mailraft.node.engine.store import NodeStore
@@ -172,3 +172,18 @@ def test_blob_files_are_rewritten_only_during_a_collection_step(
     family = store._backend._families[keys.BODY]
     rocks._compact(family, rocks.BottommostLevelCompaction.force())
     assert blobs(tmp_path) == before
+
+
+@pytest.mark.parametrize("is_recognized", [True, False])
+def test_a_step_changes_an_option_only_with_an_unknown_build(
+    store: NodeStore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, *, is_recognized: bool
+) -> None:
+    """Both methods rewrite only the oldest files. A changed option would stop the event loop."""
+    if not is_recognized:
+        monkeypatch.setattr(forced_collection, "_POLICY_DEFAULT", 7)
+    delete(store, *INDEXES[::2])
+    before = sorted(blobs(tmp_path))
+    options_files = set(tmp_path.glob("db/OPTIONS-*"))
+    assert store.collect_garbage(SHARE)
+    assert sorted(before - blobs(tmp_path).keys()) == before[: rocks.FILES_PER_STEP]
+    assert (set(tmp_path.glob("db/OPTIONS-*")) == options_files) == is_recognized
