@@ -402,7 +402,7 @@ class NodeServer:
     def _new_scrub(self) -> Scrub:
         options, replicas = self._options, self._runtime.replicas
         self.pack_scrub = PackScrub(self.cold.context, replicas)
-        saved_map = SavedCopy(self.cluster.is_saved_map_intact, self.cluster.save_adopted)
+        saved_map = SavedCopy(self.cluster.is_saved_map_intact, self.cluster.rewrite_saved_map)
         return Scrub(
             options.data_dir,
             self._store,

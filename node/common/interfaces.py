@@ -529,6 +529,9 @@ class ClusterView(Protocol):
     def save_adopted(self) -> None:
         """Durably save the map that was last marked as adopted. This blocks, and raises OSError."""
 
+    def rewrite_saved_map(self) -> None:
+        """Write the map that was last saved again. This blocks, and raises OSError."""
+
     def is_saved_map_intact(self) -> bool:
         """Read the saved cluster map, and return whether it matches its checksum."""
 

@@ -149,12 +149,12 @@ class KeptCopies:
             )
         return self._newest
 
-    def keep_quarantine(self, reason: str) -> None:
+    async def keep_quarantine(self, reason: str) -> None:
         """Keep the quarantined store until an operator discards it, as its data may be unique.
 
         Raises OSError.
         """
-        name = quarantine.keep_quarantined(self._directory)
+        name = await asyncio.to_thread(quarantine.keep_quarantined, self._directory)
         self.kept_names = quarantine.list_kept(self._directory)
         log.warning("%s: the quarantined data is kept in %s", reason, self._directory / name)
 

@@ -8,12 +8,14 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Awaitable, Callable, Collection, Sequence
+from contextlib import suppress
 from pathlib import Path
 
 from mailraft.common.background import run_in_thread
 from mailraft.internal.v1 import recovery_service_pb2 as pb
 from mailraft.node.common.interfaces import ClusterView, GroupId
 from mailraft.node.consensus.forcing import count_forced_recoveries
+from mailraft.node.engine.errors import NoSpaceError
 from mailraft.node.engine.files import quarantine
 from mailraft.node.peers.digests import DigestExchange
 from mailraft.node.repair.bodies import BodyRepairer
@@ -53,11 +55,16 @@ class QuarantineRelease:
         self._size_bytes: int | None = None
         self.reason = quarantine.read_reason(directory) or ""
 
-    def begin(self, reason: str) -> None:
+    async def begin(self, reason: str) -> None:
         """Copy the store into quarantine, unless a copy is there. Raises DiskError or OSError."""
-        if not self.reason:
-            quarantine.copy_to_quarantine(self._directory, reason, self._store.copy_to)
-            self.reason = reason
+        if self.reason:
+            return
+        # A checkpoint holds the GIL while it flushes the memtables, so little should be left.
+        with suppress(NoSpaceError):
+            await run_in_thread(self._store.flush_memtables)
+        copy = self._store.copy_to
+        await run_in_thread(quarantine.copy_to_quarantine, self._directory, reason, copy)
+        self.reason = reason
 
     async def run_round(self, waiting: Collection[GroupId], *, is_in_the_way: bool) -> bool:
         """Release the quarantine if that is safe, and return whether it was released.
@@ -119,10 +126,10 @@ class QuarantineRelease:
         forced = [each.group for each in copies if self._was_forced(each)]
         if forced:
             named = " ".join(map(str, forced))
-            self._copies.keep_quarantine(f"shards {named} were forced after the damage")
+            await self._copies.keep_quarantine(f"shards {named} were forced after the damage")
         elif lacking:
             named = " ".join(map(str, lacking))
-            self._copies.keep_quarantine(f"shards {named} lack bodies that it may have")
+            await self._copies.keep_quarantine(f"shards {named} lack bodies that it may have")
         else:
             await run_in_thread(quarantine.drop, self._directory)
             if self._complete_checks >= COMPLETE_CHECKS:

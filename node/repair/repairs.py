@@ -391,7 +391,7 @@ class RepairManager:
         try:
             if self._replicas[group].leadership.leading:
                 await self._runtime.transfer(group, deadline_s=now_s() + TRANSFER_S_MAX)
-            self._quarantine.begin(f"shard {group}: {reason}")
+            await self._quarantine.begin(f"shard {group}: {reason}")
             self.counters.begun += 1
             await self._runtime.run_between_steps(lambda: self._hosting.recreate_empty(group))
             self._damaged.pop(group, None)

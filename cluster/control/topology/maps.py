@@ -35,7 +35,8 @@ _VOTER = cluster_pb2.REPLICA_ROLE_VOTER
 class ClusterMaps:
     """One node's current cluster map. It implements Maps and ClusterView.
 
-    Only `save_adopted` and `is_saved_map_intact` may be called on another thread.
+    Only `save_adopted`, `rewrite_saved_map` and `is_saved_map_intact` may be called on another
+    thread.
     """
 
     accepts_shared_certificate = False
@@ -215,13 +216,21 @@ class ClusterMaps:
 
     def save_adopted(self) -> None:
         with self._file_lock:
-            adopted = self._adopted_map
-            if self._file is None or adopted is None:
-                return
-            saved = _copy(adopted)
-            saved.ClearField("feature_level")
-            mapfile.save(self._file, saved, sealed=True)
-            self._saved_map = adopted
+            self._save(self._adopted_map)
+
+    def rewrite_saved_map(self) -> None:
+        # A newer map may list replicas that are not durable yet. After a power failure, they would
+        # be taken for replicas whose data was lost.
+        with self._file_lock:
+            self._save(self._saved_map)
+
+    def _save(self, cluster_map: cluster_pb2.ClusterMap | None) -> None:
+        if self._file is None or cluster_map is None:
+            return
+        saved = _copy(cluster_map)
+        saved.ClearField("feature_level")
+        mapfile.save(self._file, saved, sealed=True)
+        self._saved_map = cluster_map
 
     def is_saved_map_intact(self) -> bool:
         if self._file is None:

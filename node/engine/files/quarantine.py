@@ -218,7 +218,7 @@ def _new_kept_path(directory: Path) -> Path:
     """Return the path for a new kept store, named after the current time."""
     target_directory = directory / KEPT_DIRECTORY
     if not file_status.exists(target_directory):
-        target_directory.mkdir(mode=0o700)
+        target_directory.mkdir(mode=0o700, exist_ok=True)
         sync_path(directory)
     now = f"{datetime.now(UTC):%Y%m%dT%H%M%S.%f}"[:-3]
     return target_directory / now

@@ -272,6 +272,9 @@ class FakeClusterView:
 
     needs_saving = False
 
+    def rewrite_saved_map(self) -> None:
+        """Do nothing, because this view has no file."""
+
     def save_adopted(self) -> None:
         """Do nothing, because this view has no file."""
 

@@ -78,6 +78,9 @@ class FakeView:
 
     needs_saving = False
 
+    def rewrite_saved_map(self) -> None:
+        """Do nothing, because this view has no file."""
+
     def save_adopted(self) -> None:
         """Do nothing, because this view has no file."""
 

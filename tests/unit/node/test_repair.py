@@ -4,19 +4,24 @@ from __future__ import annotations
 
 import asyncio
 import os
+import threading
 from collections.abc import AsyncIterator
 from pathlib import Path
 from random import Random
 
 import pytest
+from prometheus_client import CollectorRegistry
 from typer.testing import CliRunner
 
 from mailraft.client import AsyncClient, Consistency
 from mailraft.cluster.cli import app
+from mailraft.cluster.control.topology import mapfile
+from mailraft.cluster.control.topology.maps import ClusterMaps
 from mailraft.cluster.errors import ExitCode
 from mailraft.internal.v1 import repair_pb2
 from mailraft.node.common import failpoints
 from mailraft.node.common.interfaces import (
+    MAP_FILE,
     AppendEntries,
     Configuration,
     HardState,
@@ -32,7 +37,10 @@ from mailraft.node.engine.store import NodeStore
 from mailraft.node.repair import bodies, repairs, resumption, scrub, verification
 from mailraft.node.repair.files import LATE_REPORT_S
 from mailraft.node.repair.quarantine_release import QuarantineRelease
+from mailraft.node.runtime.hosting import ReplicaManager
+from mailraft.node.server import NodeOptions, NodeServer
 from mailraft.wire import errors
+from mailraft.wire.credentials import Insecure
 from three_nodes import SHARD, ThreeNodes, run_three_nodes, wait_until
 
 MESSAGES = 20
@@ -451,6 +459,30 @@ async def test_a_damaged_replica_votes_until_its_shard_can_spare_it(nodes: Three
     await wait_until(nodes.is_converged)
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("is_kept", [False, True])
+async def test_a_rebuild_syncs_no_file_on_the_event_loop(
+    nodes: ThreeNodes, monkeypatch: pytest.MonkeyPatch, *, is_kept: bool
+) -> None:
+    """A thread writes the markers of the quarantine, and renames one that must be kept."""
+    synced: list[tuple[str, bool]] = []
+    fsync = os.fsync
+
+    def record(file: int) -> None:
+        is_on_loop = threading.current_thread() is threading.main_thread()
+        synced.append((Path(f"/proc/self/fd/{file}").readlink().name, is_on_loop))
+        fsync(file)
+
+    monkeypatch.setattr(os, "fsync", record)
+    monkeypatch.setattr(QuarantineRelease, "_was_forced", lambda *_: is_kept)
+    manager = nodes.running[list_followers(nodes)[0]]._repairs
+    await manager.on_damaged(SHARD, "for a test")
+    await wait_until(lambda: manager.counters.completed == 1, REPAIRED_S)
+    assert bool(manager.copies.kept_names) == is_kept
+    assert (quarantine.DAMAGED_FILE, False) in synced
+    assert [name for name, is_on_loop in synced if is_on_loop] == []
+
+
 def test_a_failed_sync_is_never_followed_by_another_one(tmp_path: Path) -> None:
     """After a failed fsync, no later flush, write or close touches the disk.
 
@@ -472,3 +504,45 @@ def test_a_failed_sync_is_never_followed_by_another_one(tmp_path: Path) -> None:
         assert failpoints._armed["disk.sync"].hits == synced == 1
     finally:
         failpoints.arm("")
+
+
+@pytest.mark.slow
+async def test_the_scrub_saves_no_map_before_its_replicas_are_durable(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """After a power failure, a replica that the store lacks must still count as new."""
+    is_applied = asyncio.Event()
+
+    async def wait_for_slow_flush(_: ReplicaManager) -> None:
+        is_applied.set()
+        await asyncio.Future()
+
+    monkeypatch.setattr(ReplicaManager, "finish_adoption", wait_for_slow_flush)
+    nodes = ThreeNodes(tmp_path)
+    first = tmp_path / "map.json"
+    mapfile.save(first, nodes.map)
+    directory = nodes.directory(1)
+    maps = ClusterMaps.open(first, 1, directory)
+    address = nodes.map.nodes[0].address
+    options = NodeOptions(
+        data_dir=directory,
+        listen_address=address,
+        credentials=Insecure(),
+        registry=CollectorRegistry(),
+    )
+    node = NodeServer(options=options, maps=maps)
+    await node.start()
+    try:
+        await is_applied.wait()
+        added = replica_id(1, 2)
+        newer = mapfile.load(first)
+        newer.shards[0].replicas.add(node_id=1, replica_id=added)
+        maps._adopted_map = newer
+        flip(directory / MAP_FILE, 20)
+        await node._scrub.run_pass()
+        assert node._scrub.state.errors == 1
+        assert maps.is_saved_map_intact()
+        assert ClusterMaps.open(first, 1, directory).is_new(added)
+        assert maps.needs_saving
+    finally:
+        await node.stop(0.1)

@@ -193,6 +193,9 @@ class FakeCluster:
 
     needs_saving = False
 
+    def rewrite_saved_map(self) -> None:
+        """Do nothing, because this view has no file."""
+
     def save_adopted(self) -> None:
         """Do nothing, because this view has no file."""
 
