@@ -9,7 +9,6 @@ import asyncio
 import hashlib
 import secrets
 from collections.abc import Sequence
-from concurrent.futures import ThreadPoolExecutor
 from typing import Final
 
 from mailraft.accounts.administration.context import AdminContext, is_storable
@@ -26,12 +25,13 @@ from mailraft.v1.account_pb2 import Account
 from mailraft.v1.login_pb2 import Password
 from mailraft.wire import limits
 from mailraft.wire.addresses import MailAddress, fold, has_control_characters
+from mailraft.wire.fairness.executor import FairExecutor
 
 PASSWORD_MIN_LENGTH: Final = 8
 _DISTINCT_CHARACTERS_MIN: Final = 4
 _ALPHABET: Final = "abcdefghjkmnpqrstuvwxyz23456789"  # It has no characters that look alike.
 # Each hash takes 19 MiB and a whole core, so further ones wait.
-_HASHING: Final = ThreadPoolExecutor(max_workers=2, thread_name_prefix="password-hash")
+_HASHING: Final = FairExecutor(2, "password-hash")
 
 
 def generate_password() -> str:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import codecs
 from collections.abc import Awaitable, Callable, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from functools import partial
 from typing import Final, NamedTuple, TypeVar
@@ -25,14 +24,15 @@ from mailraft.sieve import (
 )
 from mailraft.sieve.inclusions import INCLUDED_TOO_LARGE
 from mailraft.sieve.limits import INCLUDED_MAX_BYTES
+from mailraft.wire.fairness.executor import FairExecutor
 
 SCRIPT_MAX_BYTES: Final = DEFAULT_LIMITS.max_script_bytes
 COMPILE_TIMEOUT_S: Final = 60.0  # This includes the wait for a thread.
 # A large script takes seconds to compile, so it must not delay the small ones. More threads would
 # only take more of the interpreter lock from the event loop.
 _SMALL_SCRIPT_MAX_BYTES: Final = 32 * 1024
-_SMALL_SCRIPT_THREAD: Final = ThreadPoolExecutor(1, "sieve-check-small")
-_LARGE_SCRIPT_THREAD: Final = ThreadPoolExecutor(1, "sieve-check-large")
+_SMALL_SCRIPT_THREAD: Final = FairExecutor(1, "sieve-check-small")
+_LARGE_SCRIPT_THREAD: Final = FairExecutor(1, "sieve-check-large")
 # The marks of UTF-32 come first, because one of them begins with a mark of UTF-16.
 _BYTE_ORDER_MARKS: Final = (
     ((codecs.BOM_UTF32_LE, codecs.BOM_UTF32_BE), "UTF-32"),

@@ -49,6 +49,7 @@ from mailraft.wire.credentials import (
     Insecure,
 )
 from mailraft.wire.fairness import usage
+from mailraft.wire.fairness.executor import install_default_executor
 from mailraft.wire.server import factory as server_factory
 from mailraft.wire.server.access import Role
 from mailraft.wire.server.call_stats import pseudonymize
@@ -561,8 +562,12 @@ def _build_listen_error(name: str, address: str, reason: str | None = None) -> L
 
 
 def _run(main: Coroutine[Any, Any, int]) -> int:
+    async def run_with_fair_threads() -> int:
+        install_default_executor()
+        return await main
+
     try:
         import uvloop
     except ImportError:
-        return asyncio.run(main)
-    return uvloop.run(main)
+        return asyncio.run(run_with_fair_threads())
+    return uvloop.run(run_with_fair_threads())

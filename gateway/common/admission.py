@@ -19,6 +19,7 @@ from typing import Final, Self
 from mailraft.accounts.addresses.resolver import AddressResolver
 from mailraft.wire import errors, limits
 from mailraft.wire.addresses import MailAddress
+from mailraft.wire.fairness.account_shares import current_account
 from mailraft.wire.fairness.fair_queue import FairQueue, Seat
 
 # The queue lets a command wait for four fifths of these times.
@@ -123,6 +124,7 @@ class CommandSeat:
         assert self._seat is None, "a command must not take a second seat"
         self._seat = await self._admission.queue.acquire(self._protocol, account, kind, budget_s)
         self._command = (account, kind)
+        current_account.set(account)
         self._start_s = time.monotonic()
         self._admission.track(self, self._start_s)
 

@@ -26,6 +26,7 @@ from mailraft.web.core.errors import WebError, convert_error
 from mailraft.web.core.routes import RouteAccess, WebRoute, WebRoutes
 from mailraft.web.core.services import WebServices
 from mailraft.wire.caches import BudgetedLruCache
+from mailraft.wire.fairness.account_shares import current_account
 from mailraft.wire.memory import process_budget
 from mailraft.wire.server.access import AuditEntry
 from mailraft.wire.server.rate_limits import TokenBucket
@@ -146,6 +147,7 @@ async def _run(route: WebRoute | None, context: WebContext) -> web.Response:
         await authenticate_session(context)
     if not route.access.admits(context.caller):
         return _refuse(route, context)
+    current_account.set(context.caller.account_id or context.caller.name)
     if context.caller.name:  # The public pages do not depend on the store.
         await context.services.addresses.read_table()
     _parse_fields(context)

@@ -89,7 +89,7 @@ class WebLogins:
         outage: BackendUnavailableError | None = None
         for calls in self._external:
             try:
-                async with calls.acquire_slot():
+                async with calls.acquire_slot(login.account_id):
                     verdict = await calls.run(calls.backend.authenticate(request), lambda _: "")
             except BackendUnavailableError as error:
                 outage = error

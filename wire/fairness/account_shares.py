@@ -8,8 +8,8 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import Final
 
-# A node sets this to the account of the call or the batch item that it is serving. It only decides
-# whose share is used, so work without an account shares the default.
+# A server sets this to the account of the call, batch item or command that it is serving. It only
+# decides whose share is used, so work without an account may leave the default.
 current_account: Final = ContextVar("current_account", default="")
 
 

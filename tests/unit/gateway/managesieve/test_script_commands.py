@@ -18,6 +18,7 @@ from mailraft.client import AsyncClient, PutDocument, errors
 from mailraft.gateway.auth.logins import LoginManager
 from mailraft.gateway.managesieve.server import ManageSieveServer
 from mailraft.gateway.managesieve.settings import ManageSieveOptions
+from mailraft.wire.fairness.slots import FairSlots
 from managesieve_client import PASSWORD_HASH, connect
 
 SCRIPT = 'require "fileinto";\r\nfileinto "Grüße";\r\n'.encode()
@@ -140,6 +141,21 @@ async def test_compilation_blocks_no_other_session(start_server, monkeypatch):
         await second.ok('PUTSCRIPT "small"', b"keep;")
         finish.set()
         await large
+
+
+async def test_scripts_are_compiled_in_the_turn_of_their_account(sieve, monkeypatch):
+    """The many scripts of one account therefore do not delay those of another."""
+    owners = []
+    try_acquire = FairSlots.try_acquire
+
+    def record(slots, owner):
+        if slots in validation._SMALL_SCRIPT_THREAD._slots.values():
+            owners.append(owner)
+        return try_acquire(slots, owner)
+
+    monkeypatch.setattr(FairSlots, "try_acquire", record)
+    await sieve.ok("CHECKSCRIPT", b"keep;")
+    assert owners == ["alice"]
 
 
 async def test_a_store_failure_is_temporary(sieve, monkeypatch):

@@ -1,0 +1,110 @@
+"""Tests of the thread pool whose threads the accounts get in turn."""
+
+import asyncio
+import threading
+from functools import partial
+
+import pytest
+
+from mailraft.accounts.administration import passwords
+from mailraft.accounts.administration.context import AdminContext
+from mailraft.cluster.process import compose
+from mailraft.wire.fairness.account_shares import current_account
+from mailraft.wire.fairness.executor import DEFAULT_THREADS, FairExecutor
+
+TIMEOUT_S = 60
+
+
+def submit(executor, account, function):
+    """Submit a function for an account, and return the future of its result."""
+    current_account.set(account)
+    return asyncio.get_running_loop().run_in_executor(executor, function)
+
+
+async def test_accounts_take_turns():
+    """A quiet account does not wait for the whole queue of a busy one."""
+    order = []
+    with FairExecutor(1, "test") as executor:
+        accounts = ["busy"] * 10 + ["quiet"]
+        await asyncio.gather(*(submit(executor, e, partial(order.append, e)) for e in accounts))
+    assert sorted(order) == accounts
+    assert order.index("quiet") <= 3
+
+
+async def test_cancelled_work_keeps_its_thread_only_if_it_has_started():
+    """Cancelled work that waits never runs, and an error also releases the thread."""
+    started = threading.Event()
+    released = threading.Event()
+    order = []
+
+    def block():
+        started.set()
+        released.wait(TIMEOUT_S)
+
+    with FairExecutor(2, "test", per_account_max=1) as executor:
+        running = submit(executor, "busy", block)
+        waiting = submit(executor, "busy", partial(order.append, "cancelled"))
+        await asyncio.to_thread(started.wait, TIMEOUT_S)
+        running.cancel()
+        waiting.cancel()
+        last = submit(executor, "busy", partial(order.append, "busy"))
+        with pytest.raises(ValueError, match="invalid literal"):
+            await submit(executor, "quiet", partial(int, "text"))
+        await submit(executor, "quiet", partial(order.append, "quiet"))
+        released.set()
+        await last
+    assert order == ["quiet", "busy"]
+
+
+def test_a_pool_outlives_an_event_loop():
+    """The slot of a function that ends after its loop is not lost."""
+    released = threading.Event()
+
+    async def abandon():
+        submit(executor, "busy", partial(released.wait, TIMEOUT_S))
+
+    async def compute():
+        released.set()
+        return await submit(executor, "busy", partial(int, "7"))
+
+    with FairExecutor(1, "test") as executor:
+        asyncio.run(abandon())
+        assert asyncio.run(compute()) == 7
+
+
+def test_an_account_cannot_fill_the_default_executor_of_a_server():
+    """Another account gets a thread at once, and work without an account can use all of them."""
+    released = threading.Event()
+
+    async def serve():
+        block = partial(released.wait, TIMEOUT_S)
+        busy = [submit(None, "busy", block) for _ in range(2 * DEFAULT_THREADS)]
+        await submit(None, "quiet", released.set)
+        assert all(await asyncio.gather(*busy))
+        meet = partial(threading.Barrier(DEFAULT_THREADS).wait, TIMEOUT_S)
+        await asyncio.gather(*(submit(None, "", meet) for _ in range(DEFAULT_THREADS)))
+        return 0
+
+    assert compose._run(serve()) == 0
+
+
+async def test_new_passwords_are_hashed_in_turns(monkeypatch):
+    """One user's many changes of a password do not delay that of another user."""
+    order = []
+    # No hash ends before all of them have been requested.
+    requested = threading.Event()
+
+    def record(password, _salt):
+        requested.wait(TIMEOUT_S)
+        order.append(password)
+
+    async def change(account):
+        current_account.set(account)
+        await passwords.hash_new_password(AdminContext(None, None), account, f"secret of {account}")
+
+    monkeypatch.setattr(passwords.passwords, "hash_password", record)
+    changes = asyncio.gather(*map(change, ["busy"] * 30 + ["quiet"]))
+    await asyncio.sleep(0)
+    requested.set()
+    await changes
+    assert order.index("secret of quiet") < 20
