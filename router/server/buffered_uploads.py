@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import time
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import NamedTuple
 
 import google_crc32c
@@ -28,6 +28,8 @@ STALLED_MAX_S = 15.0
 RETRY_PAUSE_S = 0.1
 # The reservation of the stream itself covers a blob of this size.
 SMALL_BLOB_BYTES = call_memory.STREAM_BYTES // 2
+
+_WaitForTurn = Callable[[None], Awaitable[None]]
 
 
 class BufferedBlob(NamedTuple):
@@ -89,17 +91,25 @@ async def _reserve_memory(requests: RequestStream, chunk_bytes: int) -> bool:
 
 
 async def store_blob(
-    dispatcher: Dispatcher, template: blob_pb2.UploadHeader, blob: BufferedBlob, end_s: float
+    dispatcher: Dispatcher,
+    template: blob_pb2.UploadHeader,
+    blob: BufferedBlob,
+    end_s: float,
+    wait_for_turn: _WaitForTurn | None = None,
 ) -> blob_pb2.UploadBlobResponse:
-    """Upload a blob with the account and options of `template`, resuming after a failover."""
+    """Upload a blob with the account and options of `template`, resuming after a failover.
+
+    A call that holds no seat passes `wait_for_turn`, which takes one for each chunk.
+    """
     first = blob_pb2.UploadBlobRequest(header=template)
     header = first.header
     header.size_bytes, header.sha256 = len(blob.data), blob.sha256
     header.request_id = _derive_upload_id(template.request_id, blob.sha256)
     stalled_s = None
     while True:
+        chunks = _split(blob, header.offset_bytes, wait_for_turn)
         try:
-            return await upload(dispatcher, first, _split(blob, header.offset_bytes), end_s)
+            return await upload(dispatcher, first, chunks, end_s)
         except errors.UploadOffsetMismatchError as error:
             if not isinstance(error.detail, error_pb2.UploadOffsetMismatch):
                 raise
@@ -128,8 +138,12 @@ def _derive_upload_id(request_id: bytes, sha256: bytes) -> bytes:
     return request_id[:9] + hashlib.sha256(request_id + sha256).digest()[:7]
 
 
-async def _split(blob: BufferedBlob, offset: int) -> AsyncIterator[blob_pb2.UploadBlobRequest]:
+async def _split(
+    blob: BufferedBlob, offset: int, wait_for_turn: _WaitForTurn | None
+) -> AsyncIterator[blob_pb2.UploadBlobRequest]:
     for start in range(offset, len(blob.data), limits.CHUNK_BYTES):
+        if wait_for_turn is not None:
+            await wait_for_turn(None)
         data = bytes(blob.data[start : start + limits.CHUNK_BYTES])
         chunk = blob_pb2.BlobChunk(data=data, crc32c=google_crc32c.value(data))
         yield blob_pb2.UploadBlobRequest(chunk=chunk)

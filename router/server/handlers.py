@@ -159,7 +159,9 @@ def _make_upload_handler(dispatcher: Dispatcher) -> Callable[..., Any]:
             if not (header.header.size_bytes and header.header.sha256):
                 blob = await buffered_uploads.receive_blob(header.header, requests)
                 end_s = _compute_store_deadline_s(context)
-                return await buffered_uploads.store_blob(dispatcher, header.header, blob, end_s)
+                return await buffered_uploads.store_blob(
+                    dispatcher, header.header, blob, end_s, requests.wait_for_turn
+                )
             return await upload(dispatcher, header, requests, _compute_stream_deadline_s(context))
         except errors.MailraftError as error:
             await drain(requests)

@@ -11,7 +11,7 @@ import asyncio
 import functools
 import math
 from collections import Counter
-from collections.abc import Callable, Hashable
+from collections.abc import Awaitable, Callable, Hashable
 from typing import Any, Final, NamedTuple
 
 import grpc
@@ -19,8 +19,10 @@ import grpc
 from mailraft.v1 import batch_pb2, blob_pb2, delivery_pb2
 from mailraft.v1.options_pb2 import MethodPolicy
 from mailraft.wire import errors, limits, metadata, method_policies
+from mailraft.wire.fairness.account_shares import current_account
 from mailraft.wire.fairness.fair_queue import FairQueue, Seat, compute_retry_delay_ms
 from mailraft.wire.fairness.usage import CONNECTION_SEPARATOR
+from mailraft.wire.memory import process_budget
 from mailraft.wire.server import access, call_memory, incoming, large_requests, receiving
 from mailraft.wire.server.access import Principal, Role
 from mailraft.wire.server.call_stats import get_level_label
@@ -84,8 +86,9 @@ class MethodAdmission:
         self._server = server
         self._path = path
         self._streaming = streaming
+        self._is_public = path.startswith(_API)
         # The limits of the server spare calls between nodes, health checks and reflection.
-        self._control = server.control if path.startswith(_API) else None
+        self._control = server.control if self._is_public else None
         self._cost = call_memory.find_cost(path, streaming=streaming)
         self._content_path = large_requests.CONTENT_PATHS.get(path)
         self._gateway_request = large_requests.GATEWAY_REQUESTS.get(path)
@@ -166,6 +169,16 @@ class MethodAdmission:
         open_call.hold(len(raw))
         return raw
 
+    def bind_stream_read(
+        self, open_call: OpenCall, context: Any, *, is_upload: bool
+    ) -> Callable[[], Awaitable[Any]]:
+        """Return the function that reads the next message of a client stream."""
+        # The cluster's own processes send no oversized messages, and their streams serve everyone.
+        if open_call.is_relayed or not self._is_public or process_budget.limit_bytes is None:
+            return functools.partial(context.read)
+        read = self._server.gate.read_stream
+        return functools.partial(read, open_call.caller, context, is_upload=is_upload)
+
     async def _wait_to_read(
         self, open_call: OpenCall, context: Any, *, may_be_large: bool
     ) -> receiving.ReadTicket:
@@ -231,6 +244,7 @@ class MethodAdmission:
     def _take_seat(self, open_call: OpenCall, request: Any, budget_s: float) -> Seat:
         open_call.release_seat()
         account = open_call.account = open_call.account or _get_first_account(request)
+        current_account.set(account)
         is_local = open_call.is_routed or not account
         bottleneck = None if is_local else self._server.find_bottleneck(account)
         # A large request holds one of few places, so it must not wait behind small ones.

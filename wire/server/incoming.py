@@ -42,24 +42,28 @@ async def receive_request(
         ) from None
     if not isinstance(raw, bytes):
         raise errors.BadFieldError("the call ended without a request")
-    _check_size(raw, bytes_max)
+    if error := _check_size(raw, bytes_max):
+        del raw  # The traceback would keep it in memory until a garbage collection.
+        raise error
     return raw
 
 
-def _check_size(raw: bytes, bytes_max: int | None) -> None:
-    if bytes_max is not None and len(raw) > bytes_max:
-        raise errors.LimitReachedError(
-            f"the request has {len(raw)} bytes, but the limit is {bytes_max}; split it, or send "
-            "large messages in a separate call of DeliverMessages or AppendMessages",
-            metadata={"limit": "message_bytes", "max": str(bytes_max)},
-        )
+def _check_size(raw: bytes, bytes_max: int | None) -> errors.LimitReachedError | None:
+    """Return the error for a request that is too large."""
+    if bytes_max is None or len(raw) <= bytes_max:
+        return None
+    return errors.LimitReachedError(
+        f"the request has {len(raw)} bytes, but the limit is {bytes_max}; split it, or send "
+        "large messages in a separate call of DeliverMessages or AppendMessages",
+        metadata={"limit": "message_bytes", "max": str(bytes_max)},
+    )
 
 
 class RequestStream:
     """An async iterator over the parsed requests of a client stream, with size and rate limits.
 
-    In addition to gRPC's errors, iteration can raise BadFieldError, LimitReachedError and
-    DeadlineExceededError.
+    In addition to gRPC's errors, iteration can raise BadFieldError, LimitReachedError,
+    DeadlineExceededError and OverloadedError.
     """
 
     is_upload = False  # An upload must sustain UPLOAD_BYTES_PER_S_MIN.
@@ -70,12 +74,13 @@ class RequestStream:
     def __init__(
         self,
         parse: Callable[[bytes], Any],
-        context: Any,
+        read: Callable[[], Awaitable[Any]],
         callers: CallerLimiter,
         usage: CallerUsage | None,
         bytes_max: int | None,
     ) -> None:
-        self._parse, self._context = parse, context
+        self._parse = parse
+        self._read = read
         self._callers, self._usage = callers, usage
         self._bytes_max = bytes_max
         self._ended = False
@@ -96,14 +101,16 @@ class RequestStream:
             self.open_call.release_seat()
         try:
             raw = await self._read_next()
-        except asyncio.CancelledError:
+        except (asyncio.CancelledError, errors.OverloadedError):
             # The cancelled read is still pending in gRPC, so no other may start.
             self._ended = True
             raise
         if not isinstance(raw, bytes):
             self._ended = True
             raise StopAsyncIteration
-        _check_size(raw, self._bytes_max)
+        if error := _check_size(raw, self._bytes_max):
+            del raw  # The traceback would keep it in memory while the stream is drained.
+            raise error
         request = self._parse(raw)
         if self.wait_for_turn is not None:
             await self.wait_for_turn(request)
@@ -111,9 +118,9 @@ class RequestStream:
 
     async def _read_next(self) -> Any:
         if self._usage is None:
-            return await self._context.read()
+            return await self._read()
         started_s = time.monotonic()
-        raw = await self._context.read()
+        raw = await self._read()
         self._waited_s += time.monotonic() - started_s
         if isinstance(raw, bytes):
             self._bytes += len(raw)
@@ -123,7 +130,8 @@ class RequestStream:
                     f"the upload is too slow: less than {UPLOAD_BYTES_PER_S_MIN} bytes per second"
                 )
             pause_s = self._callers.throttle_stream(self._usage, len(raw))
-            if pause_s:
+            # An oversized message must not stay in memory during a pause.
+            if pause_s and not _check_size(raw, self._bytes_max):
                 await asyncio.sleep(min(pause_s, PAUSE_MAX_S))
         return raw
 

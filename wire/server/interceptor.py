@@ -391,10 +391,11 @@ class _InterceptedMethod:
         method.
         """
         callers = self._server.callers
+        read = self._admission.bind_stream_read(open_call, context, is_upload=self._is_upload)
         if self._path == tunnel.PATH:  # The bytes of a tunnel are charged separately for each call.
-            calls = RequestStream(self._parse, context, callers, None, bytes_max)
+            calls = RequestStream(self._parse, read, callers, None, bytes_max)
             return tunnel.AdmittedTunnel(calls, self._server.serve_tunneled)
-        requests = RequestStream(self._parse, context, callers, usage, bytes_max)
+        requests = RequestStream(self._parse, read, callers, usage, bytes_max)
         requests.is_upload, requests.open_call = self._is_upload, open_call
         if open_call.needs_seat:
             requests.wait_for_turn = partial(self._admission.resume, open_call)

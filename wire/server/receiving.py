@@ -10,6 +10,10 @@ by ending its call. Until its read starts, a request waits at the sender under H
 - A read that has been pending for a while is slow. It no longer counts with the maximum size,
   because the resident size of the process shows what has really arrived.
 - If that fills the budget, the latest reads of the callers that have most are refused.
+
+The next message of a client stream can be as large as any request. Its read never waits, but it can
+be refused in the same way, which ends the stream. A watch or a tunnel has a pending read even while
+it is idle, so it is refused only when the memory is nearly exhausted.
 """
 
 from __future__ import annotations
@@ -18,7 +22,7 @@ import asyncio
 import time
 from collections import deque
 from collections.abc import Iterable
-from itertools import takewhile
+from itertools import chain, takewhile
 from typing import Any, Final
 
 from mailraft.wire import errors, limits
@@ -41,18 +45,31 @@ REFUSAL_AGE_MIN_S: Final = 0.05
 REFUSAL_GROWTH_BYTES: Final = 2 * MIB
 
 
-class ReadTicket:
-    """The place of one request from the start of its read until `release`."""
+class _RefusableRead:
+    """The read of one message, which the gate can end through its timeout."""
 
-    __slots__ = ("_gate", "is_refused", "reader", "resident_bytes", "started_s", "timeout")
+    __slots__ = ("is_refused", "resident_bytes", "started_s", "timeout")
 
-    def __init__(self, gate: ReceiveGate, reader: _Reader) -> None:
-        self._gate = gate
-        self.reader = reader
+    def __init__(self) -> None:
         self.started_s = time.monotonic()
         self.resident_bytes = process_budget.resident_bytes
         self.timeout: asyncio.Timeout | None = None  # It exists during the read.
         self.is_refused = False
+
+    def has_seen_growth(self) -> bool:
+        """Return whether the process has grown by more than the largest request since the start."""
+        return process_budget.resident_bytes - self.resident_bytes > limits.LARGE_REQUEST_MAX_BYTES
+
+
+class ReadTicket(_RefusableRead):
+    """The place of one request from the start of its read until `release`."""
+
+    __slots__ = ("_gate", "reader")
+
+    def __init__(self, gate: ReceiveGate, reader: _Reader) -> None:
+        super().__init__()
+        self._gate = gate
+        self.reader = reader
 
     async def read(self, context: Any, bytes_max: int | None) -> bytes:
         """Read the request. Raise OverloadedError, or an error of `receive_request`."""
@@ -94,6 +111,9 @@ class ReceiveGate:
         self._mail_tickets: dict[ReadTicket, None] = {}
         self._large: set[ReadTicket] = set()
         self._small_senders: set[tuple[str, bool]] = set()
+        # These are the pending reads of client streams, by caller.
+        self._upload_reads: dict[str, dict[_RefusableRead, None]] = {}
+        self._idle_reads: dict[str, dict[_RefusableRead, None]] = {}
         self._timer: asyncio.TimerHandle | None = None
         self._refusal_bytes = 0
         process_budget.observers.add(self)
@@ -130,6 +150,22 @@ class ReceiveGate:
                     granted.result().release()
                 raise
 
+    async def read_stream(self, caller: str, context: Any, *, is_upload: bool) -> Any:
+        """Read the next message of a client stream, or raise OverloadedError."""
+        by_caller = self._upload_reads if is_upload else self._idle_reads
+        reads = by_caller.setdefault(caller, {})
+        read = _RefusableRead()
+        reads[read] = None
+        try:
+            async with asyncio.timeout(None) as read.timeout:
+                return await context.read()
+        except TimeoutError:
+            raise call_memory.LARGE_REQUESTS.reject() from None
+        finally:
+            del reads[read]
+            if not reads:
+                del by_caller[caller]
+
     def count_unread(self, caller: str) -> int:
         """Return how many requests of a caller are being read, or wait for that."""
         readers = (self._readers.get((caller, each)) for each in (False, True))
@@ -147,27 +183,19 @@ class ReceiveGate:
         resident_bytes = process_budget.resident_bytes
         if resident_bytes < self._refusal_bytes:
             return
-        ranked = self._rank_pending_reads()
-        # One request of the maximum size may always arrive, however small the budget is.
-        arrived_bytes = max((resident_bytes - each.resident_bytes for each in ranked), default=0)
-        if len(ranked) < 2 or arrived_bytes <= limits.LARGE_REQUEST_MAX_BYTES:
-            return
-        self._refusal_bytes = resident_bytes + REFUSAL_GROWTH_BYTES
-        for ticket in ranked[-(len(ranked) // 2) :]:
-            assert ticket.timeout is not None
-            ticket.is_refused = True
-            ticket.timeout.reschedule(0)
-
-    def _rank_pending_reads(self) -> list[ReadTicket]:
-        """Return the reads that can be refused: the first of each caller, then the second ones."""
-        before_s = time.monotonic() - REFUSAL_AGE_MIN_S
-        ranks: dict[ReadTicket, tuple[int, float]] = {}
-        for reader in self._readers.values():
-            for rank, each in enumerate(reader.tickets):
-                is_pending = each.timeout is not None and not each.timeout.expired()
-                if is_pending and each.started_s < before_s:
-                    ranks[each] = rank, each.started_s
-        return sorted(ranks, key=ranks.__getitem__)
+        tickets = (each.tickets for each in self._readers.values())
+        refused = _choose_refused(chain(tickets, self._upload_reads.values()))
+        if process_budget.headroom_bytes < limits.LARGE_REQUEST_MAX_BYTES:
+            # A stream that was opened again is not refused for the same growth a second time.
+            refused += _choose_refused(
+                filter(_RefusableRead.has_seen_growth, each) for each in self._idle_reads.values()
+            )
+        if refused:
+            self._refusal_bytes = resident_bytes + REFUSAL_GROWTH_BYTES
+        for read in refused:
+            assert read.timeout is not None
+            read.is_refused = True
+            read.timeout.reschedule(0)
 
     def _has_capacity(self, reader: _Reader) -> bool:
         if reader.may_be_large and self._large and reader.key not in self._small_senders:
@@ -234,6 +262,21 @@ class ReceiveGate:
 def is_memory_short() -> bool:
     """Return whether grpcio might have no memory for its copies of a request that is complete."""
     return process_budget.headroom_bytes < call_memory.COPIES_BYTES
+
+
+def _choose_refused(by_caller: Iterable[Iterable[_RefusableRead]]) -> list[_RefusableRead]:
+    """Return half of the pending reads, which are the latest of the callers that have most."""
+    before_s = time.monotonic() - REFUSAL_AGE_MIN_S
+    ranks: dict[_RefusableRead, tuple[int, float]] = {}
+    for reads in by_caller:
+        for rank, each in enumerate(reads):
+            is_pending = each.timeout is not None and not each.timeout.expired()
+            if is_pending and each.started_s < before_s:
+                ranks[each] = rank, each.started_s
+    # One request of the maximum size may always arrive, however small the budget is.
+    if len(ranks) < 2 or not any(each.has_seen_growth() for each in ranks):
+        return []
+    return sorted(ranks, key=ranks.__getitem__)[-(len(ranks) // 2) :]
 
 
 def _count_slow(tickets: Iterable[ReadTicket]) -> int:

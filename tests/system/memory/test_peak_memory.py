@@ -32,6 +32,8 @@ BUDGET_BYTES = 512 * MIB
 DELIVERIES = 32
 MESSAGE_BYTES = 25_000_000
 SENDS = 8
+OVERSIZED_BYTES = 50 * MIB
+OVERSIZED_STREAMS = 12
 SMALL_MESSAGES = 200
 READERS = 4
 READ_PAUSE_S = 0.5
@@ -185,6 +187,32 @@ async def test_no_process_exceeds_its_budget(
     shutil.rmtree(tmp_path)  # pytest would keep gigabytes of mail.
     assert max(peaks.values()) <= BUDGET_BYTES
     assert load.counts["reads"]
+
+
+@pytest.mark.parametrize(
+    "method", ["BlobService/UploadBlob", "MessageService/Watch", "TunnelService/Tunnel"]
+)
+async def test_oversized_messages_of_streams_stay_within_the_budget(
+    method: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Every stream fails, although together their first messages are larger than the budget."""
+    limit_memory(monkeypatch, "polled")
+    message = bytes(OVERSIZED_BYTES)
+    async with LocalCluster(tmp_path, LocalOptions(nodes=1)) as cluster:
+        await cluster.wait_ready()
+        options = [("grpc.max_send_message_length", -1)]
+        credentials = cluster.credentials("client")
+        async with open_channel(cluster.router_address, credentials, options) as channel:
+
+            async def send() -> None:
+                call = channel.stream_stream(f"/mailraft.v1.{method}")(iter([message]))
+                with pytest.raises(grpc.aio.AioRpcError):
+                    _ = [each async for each in call]
+
+            await asyncio.gather(*(send() for _ in range(OVERSIZED_STREAMS)))
+        peaks = {each.name: read_memory_bytes(each, "VmHWM") for each in cluster.children()}
+    print({name: f"{size_bytes // MIB} MiB" for name, size_bytes in peaks.items()})
+    assert max(peaks.values()) <= BUDGET_BYTES
 
 
 async def test_large_sends_stay_within_the_budget(

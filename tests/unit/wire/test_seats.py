@@ -3,16 +3,17 @@
 import asyncio
 import math
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import grpc
 import pytest
 
 from mailraft.client.ids import RequestIdGenerator
-from mailraft.router.server import buffered_uploads
+from mailraft.router.server import buffered_uploads, handlers
 from mailraft.v1 import blob_pb2
-from mailraft.wire import limits
+from mailraft.wire import errors, feature_levels, limits
 from mailraft.wire.fairness import fair_queue, seat_limit
-from mailraft.wire.memory import process_budget
+from mailraft.wire.memory import MIB, process_budget
 from mailraft.wire.server import access, admission, call_memory, receiving
 from mailraft.wire.server.interceptor import Interceptor
 from mailraft.wire.server.rate_limits import AdmissionControl, CallerLimiter, CallerLimits
@@ -22,6 +23,7 @@ READ = "/mailraft.v1.MessageService/GetMessage"
 MAP = "/mailraft.v1.ClusterService/GetClusterMap"
 UPLOAD = "/mailraft.v1.BlobService/UploadBlob"
 DOWNLOAD = "/mailraft.v1.BlobService/DownloadBlob"
+WATCH = "/mailraft.v1.MessageService/Watch"
 SERVICE = "service/shop"
 
 
@@ -109,6 +111,22 @@ class Server:
         await context.send(blob_pb2.UploadBlobRequest(header=header))
         return task
 
+    async def start_reading(self, path, context):
+        """Start an upload or a watch that waits for its first message."""
+
+        async def receive(requests, _context):
+            await anext(requests)
+
+        async def echo(requests, _context):
+            yield await anext(requests)
+
+        if path == UPLOAD:
+            await self.start(path, grpc.stream_unary_rpc_method_handler(receive), context)
+            return
+        serve = await self.intercept(path, grpc.stream_stream_rpc_method_handler(echo))
+        self.tasks.append(asyncio.ensure_future(anext(serve(None, context))))
+        await settle()
+
     async def _respond(self, request, _context):
         self.started += 1
         await self.released.wait()
@@ -191,6 +209,68 @@ async def test_a_buffered_upload_has_no_seat_while_it_waits_for_memory(server):
             await context.send(None)
         blobs = await asyncio.gather(*server.tasks)
     assert [len(each.data) for each in blobs] == [count * limits.CHUNK_BYTES] * 2
+
+
+async def test_a_buffered_upload_is_stored_with_a_seat(server, monkeypatch):
+    """Otherwise, a caller that omits the checksum would bypass the queue."""
+    during_work = []
+
+    async def forward(_dispatcher, _first, chunks, _end_s):
+        during_work.extend([server.queue.count_calls() async for _ in chunks])
+        return blob_pb2.UploadBlobResponse()
+
+    monkeypatch.setattr(buffered_uploads, "upload", forward)
+    context = Context()
+    dispatcher = Mock()
+    dispatcher.table.topology.feature_level = feature_levels.UPLOAD_EVICTION
+    task = await server.upload(handlers._make_upload_handler(dispatcher), context)
+    for _ in range(2):
+        await context.send(blob_pb2.UploadBlobRequest(chunk={"data": b"x" * limits.CHUNK_BYTES}))
+    await context.send(None)
+    await task
+    assert during_work == [{(SERVICE, "alice"): (1, 0)}] * 2
+
+
+@pytest.mark.parametrize(
+    ("path", "caller", "expected"),
+    [
+        (UPLOAD, SERVICE, [0, 4, 6, 6]),
+        (WATCH, SERVICE, [0, 0, 4, 4]),
+        (UPLOAD, "router/r1", [0, 0, 0, 0]),
+    ],
+)
+async def test_streams_whose_messages_fill_the_budget_are_refused(
+    server, monkeypatch, path, caller, expected
+):
+    """Those of the caller that has most go first. A watch may be idle, so it is refused later."""
+    monkeypatch.setattr(receiving, "REFUSAL_AGE_MIN_S", -1)
+    contexts = [Context(caller) for _ in range(7)]
+    quiet = Context("service/quiet")
+    refused = []
+    with limit_memory():
+        process_budget.update(100 * MIB)
+        for context in (*contexts, quiet):
+            await server.start_reading(path, context)
+        for resident_mib in (700, 750, 800, 800):
+            process_budget.update(resident_mib * MIB)
+            await settle()
+            refused.append(sum(each.status is not None for each in contexts))
+    assert refused == expected
+    assert {each.status for each in contexts} <= {None, errors.OverloadedError().code}
+    assert quiet.status is None
+
+
+async def test_a_watch_is_not_refused_for_memory_that_was_used_before(server, monkeypatch):
+    """A process whose caches fill its budget must not end its idle streams again and again."""
+    monkeypatch.setattr(receiving, "REFUSAL_AGE_MIN_S", -1)
+    contexts = [Context() for _ in range(4)]
+    with limit_memory():
+        for resident_mib, context in zip((100, 800, 800, 800), contexts, strict=True):
+            process_budget.update(resident_mib * MIB)
+            await server.start_reading(WATCH, context)
+        process_budget.update(820 * MIB)
+        await settle()
+    assert [each.status for each in contexts] == [None] * 4
 
 
 @pytest.mark.parametrize(("caller", "started"), [("node/n1", 2), ("service/other", 1)])
