@@ -6,6 +6,7 @@ import asyncio
 import hashlib
 import time
 from collections.abc import AsyncIterator
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -27,11 +28,15 @@ from mailraft.cluster.backup.restoring.restore import (
 from mailraft.cluster.backup.stream import GAP, LogArchiver
 from mailraft.cluster.backup.verify import verify
 from mailraft.cluster.errors import ClusterError
+from mailraft.migrate.exports.exporter import Exporter, open_target
+from mailraft.migrate.files import ExportFormat
 from mailraft.node.consensus.compaction import CompactionLimits
 from mailraft.node.consensus.settings import RaftSettings
+from mailraft.node.mailstore.accounts.account_change import account_key_prefix
+from mailraft.node.mailstore.messages.upload_limits import list_uploads
 from mailraft.wire import errors
 from mailraft.wire.credentials import Insecure
-from three_nodes import SHARD, wait_until
+from three_nodes import SHARD, run_three_nodes, wait_until
 from three_nodes import ThreeNodes as Cluster
 
 AccountListing = dict[tuple[str, ...], list[tuple[str, tuple[str, ...], int, bool]]]
@@ -257,3 +262,45 @@ async def test_an_account_is_restored_to_its_earlier_state(
     later = time.time_ns() // 1_000_000 + 60_000
     with pytest.raises(NotArchivedError):
         await restore_account(store, cluster.map.cluster_id, target, "alice", at_ms=later)
+
+
+@pytest.mark.slow
+async def test_the_uploads_of_deliveries_are_backed_up_restored_and_exported(
+    cluster: Cluster,
+    mail: AsyncClient,
+    nodes: BackupNodeClient,
+    store: DirectoryStore,
+    tmp_path: Path,
+) -> None:
+    """The base backup and the archived log each have a used and an unused upload."""
+    await mail.create_account("alice")
+    stream = create_archiver(nodes, store, [])
+    messages = [b"Subject: %d\r\n\r\n" % each + b"line\r\n" * 200_000 for each in range(2)]
+    for raw, back_up in zip(messages, (stream.begin, partial(archive_all, stream)), strict=True):
+        await mail.upload("alice", b"Unused: 1\r\n" + raw, for_delivery=True)
+        await mail.deliver(raw, to=["alice"])
+        await back_up()
+    view = cluster.store(cluster.leader).view(SHARD)
+    uploads = list_uploads(view, account_key_prefix("alice"))
+    assert [each.record.for_delivery for each in uploads] == [True, True]
+    cluster_id = cluster.map.cluster_id
+    with reconstruct_shard(store, cluster_id, SHARD, None) as replayed:
+        assert list_uploads(replayed.view, account_key_prefix("alice")) == uploads
+    assert verify(store, cluster_id).problems == []
+    listing = await list_account(mail, "alice")
+
+    maildir = tmp_path / "maildir"
+    await Exporter(mail, "alice", open_target(maildir, ExportFormat.MAILDIR), "").run()
+    files = [*maildir.glob("**/cur/*"), *maildir.glob("**/new/*")]
+    exported = sorted(each.read_bytes().splitlines() for each in files)
+    assert exported == [each.splitlines() for each in messages]
+
+    await restore_account(store, cluster_id, RestoreTarget(mail, nodes), "alice", into="copy")
+    assert await list_account(mail, "copy") == listing
+    async with (
+        run_three_nodes(tmp_path / "other") as other,
+        other.client() as other_mail,
+        BackupNodeClient(other.map, Insecure()) as other_nodes,
+    ):
+        await restore_cluster(store, cluster_id, RestoreTarget(other_mail, other_nodes))
+        assert await list_account(other_mail, "alice") == listing
