@@ -318,6 +318,9 @@ class MemoryBackend:
     def compact_range(self, family: str, start: bytes, end: bytes) -> None:
         """Do nothing, because deleted rows take no space in memory."""
 
+    def flush_memtables(self) -> None:
+        """Do nothing, because there are no memtables."""
+
     def compact(self) -> None:
         """Do nothing, because deleted rows take no space in memory."""
 

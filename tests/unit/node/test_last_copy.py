@@ -67,7 +67,7 @@ async def test_a_quarantine_stays_while_its_shard_lacks_a_body(tmp_path: Path, i
             bodies=Mock(missing={}),
             have_peers_verified=AsyncMock(return_value=True),
         )
-        release.begin("a table is damaged")
+        await release.begin("a table is damaged")
         assert await release.run_round((), is_in_the_way=True) is not is_lacking
 
 
@@ -97,6 +97,6 @@ async def test_a_quarantine_is_deleted_early_only_if_that_is_necessary_and_safe(
             bodies=Mock(missing={}),
             have_peers_verified=AsyncMock(return_value=is_verified),
         )
-        release.begin("a table is damaged")
+        await release.begin("a table is damaged")
         assert await release.run_round((), is_in_the_way=is_in_the_way) is is_released
     assert (quarantine.read_reason(tmp_path) is None) is is_released
