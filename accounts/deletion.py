@@ -24,7 +24,6 @@ from mailraft.accounts.aliases import warnings as alias_warnings
 from mailraft.accounts.aliases.cleanup import ReferenceCleanup
 from mailraft.accounts.aliases.references import AliasChange
 from mailraft.accounts.conflicts import retry_on_conflict
-from mailraft.accounts.documents import is_queued_mail
 from mailraft.accounts.domains.table import Domains
 from mailraft.accounts.queue import entries
 from mailraft.accounts.renaming.intents import RenameConflictError, Stage, get_stage, read_account
@@ -33,6 +32,7 @@ from mailraft.client import AsyncClient, Consistency
 from mailraft.common.errors import SettingsError
 from mailraft.v1 import account_pb2
 from mailraft.wire import errors, limits
+from mailraft.wire.documents import is_queued_mail
 from mailraft.wire.name_search import WEB_ACCOUNT
 
 

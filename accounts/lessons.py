@@ -26,9 +26,10 @@ from mailraft.client import (
     errors,
 )
 from mailraft.wire import limits
+from mailraft.wire.documents import LESSONS
 
 KIND: Final = "learn"
-PREFIX: Final = "learning/"
+PREFIX: Final = LESSONS.prefix
 LESSONS_PREFIX: Final = PREFIX + "lessons/"
 VERSION_DOCUMENT: Final = PREFIX + "version"
 # This is the default undelete window, after which the message may be unreadable anyway.

@@ -937,6 +937,10 @@ class NodeServer:
         if action == "update_account" and level >= feature_levels.WEB_SESSIONS:
             command.update_account.end_web_sessions = command.update_account.HasField("disabled")
         command.record_marks = level >= feature_levels.JMAP
+        # The native core leaves a command with this field to Python, so plain appends omit it.
+        changes_documents = action == "write_documents" or bool(command.append.document_changes)
+        if changes_documents and level >= feature_levels.RESERVED_COLLECTIONS:
+            command.collections_level = level
         if level >= feature_levels.EXPIRY:
             if action == "do_chore":
                 command.do_chore.keep_recoverable = True

@@ -19,6 +19,7 @@ import typer
 
 import api_page
 import dashboard
+import documents_page
 import metrics_page
 import roles_page
 from mailraft.cluster.cli import app
@@ -148,6 +149,11 @@ def render_roles_page() -> str:
     return f"{text}\n\n{roles}\n\n{roles_page.LIMITS}\n{limits}\n"
 
 
+def render_documents_page() -> str:
+    """Return the content of docs/reference/documents.md."""
+    return documents_page.render(GENERATED, _table)
+
+
 def render_api_page() -> str:
     """Return the content of docs/reference/api-reference.md."""
     return api_page.render(GENERATED, _table)
@@ -157,6 +163,7 @@ PAGES: dict[str, Callable[[], str]] = {
     "reference/api-reference.md": render_api_page,
     "reference/cli.md": render_cli_page,
     "reference/configuration.md": render_configuration_page,
+    "reference/documents.md": render_documents_page,
     "reference/metrics.md": render_metrics_page,
     "reference/roles.md": render_roles_page,
     "../deploy/observability/dashboard.json": dashboard.render_dashboard,

@@ -151,6 +151,8 @@ LEADER_ZONES = 6
 CERTIFICATE_REVOCATION = 7
 # A new upload evicts the oldest one, and the uploads of deliveries have a limit of their own.
 UPLOAD_EVICTION = 7
+# The collections of mailraft's own documents do not count towards the limit of an account.
+RESERVED_COLLECTIONS = 7
 # This table maps each feature level to the release that introduced it.
 VERSIONS = MappingProxyType(
     {1: "0.2.0", 2: "0.3.0", 3: "0.4.0", 4: "0.5.0", 5: "0.6.0", 6: "0.7.0", 7: "0.8.0"}
@@ -318,6 +320,7 @@ GATED: Mapping[str, int] = MappingProxyType(
         "mailraft.internal.v1.UpdateMemberships.add_keywords": JMAP,
         "mailraft.internal.v1.UpdateMemberships.remove_keywords": JMAP,
         "mailraft.internal.v1.Command.record_marks": JMAP,
+        "mailraft.internal.v1.Command.collections_level": RESERVED_COLLECTIONS,
         "mailraft.internal.v1.DeleteMailbox.ignore_deleted": JMAP,
         "mailraft.internal.v1.ObjectChange.was_marked": JMAP,
         "mailraft.internal.v1.ObjectChange.is_marked": JMAP,

@@ -2,6 +2,7 @@
 
 # Both names are relative to the package `mailraft`.
 MOVED_MODULES = {
+    "accounts.documents": "wire.documents",
     "accounts.management": "accounts.administration.released",
     "accounts.new_names": "accounts.administration.name_warnings",
     "client.aio.mutations": "client.aio.messages",
@@ -93,7 +94,7 @@ MOVED_MODULES = {
     "cluster.control.following": "cluster.control.map_follower",
     "cluster.corpus": "migrate.corpus",
     "cluster.dns.records": "web.dns_records",
-    "cluster.documents": "accounts.documents",
+    "cluster.documents": "wire.documents",
     "cluster.leaders": "cluster.control.topology.leaders",
     "cluster.levels": "cluster.process.log_level",
     "cluster.logs": "cluster.process.logs",

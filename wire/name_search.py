@@ -15,7 +15,6 @@ from mailraft.wire.addresses import MailAddress, ascii_domain
 GROUP_ACCOUNT_PREFIX: Final = "$group:"
 _ANYONE_ACCOUNT: Final = f"{GROUP_ACCOUNT_PREFIX}anyone"
 WEB_ACCOUNT: Final = "$web"  # This account holds the tokens and links of the web process.
-DOMAIN_RECORDS_PREFIX: Final = "domains/names/"  # These documents belong to the same account.
 # The account `alice` receives the mail for alice@example.org. If a back end assigns that address to
 # somebody else, the user `alice` gets an account in this domain, which has no mail (RFC 6761).
 SUBSTITUTE_DOMAIN: Final = "login.invalid"

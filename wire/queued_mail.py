@@ -10,16 +10,13 @@ import json
 from typing import Final
 
 from mailraft.v1 import document_pb2
-from mailraft.wire import errors, submissions
+from mailraft.wire import errors
 
 RESTRICTED_ATTRIBUTE: Final = "restricted"
-_PREFIXES: Final = ("queue/smtp/", *submissions.QUEUE_PREFIXES)
 
 
 def mark_restricted(change: document_pb2.DocumentChange) -> None:
-    """Add the mark to a change that writes an entry. Raises AccountNotAllowedError."""
-    if not change.name.startswith(_PREFIXES):
-        return
+    """Mark a change of queued mail that puts an entry. Raises AccountNotAllowedError."""
     is_chunk = change.name.count("/") > 2
     if is_chunk:
         # A chunk with a due time could be listed, and would be read as an unmarked entry.

@@ -13,8 +13,6 @@ ALL: Final = (1 << len(LETTERS)) - 1
 SEND_AS: Final = 1 << 13  # This right has no letter.
 # Each of these rights reveals that a mailbox exists (MYRIGHTS in RFC 4314 section 4).
 REVEALING: Final = LOOKUP | READ | INSERT | CREATE | DELETE | ADMINISTER
-# A move from another account records its intent in such a document, together with the copies.
-MOVE_PREFIX = "queue/move/"
 
 
 def parse_letters(letters: str) -> int:

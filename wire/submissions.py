@@ -27,12 +27,6 @@ def is_load_test_account(account_id: str) -> bool:
     return account_id.endswith(f"@{LOAD_TEST_DOMAIN}")
 
 
-def is_submission_document(name: str) -> bool:
-    """Return whether a document is a record, a counter or a queue entry of submitted mail."""
-    # A service that renames an account writes the floor, even if that has never sent mail.
-    return name.startswith((PREFIX, *QUEUE_PREFIXES)) and name != FLOOR_DOCUMENT
-
-
 def includes_stored_content(request: SendMessageRequest | SaveDraftRequest) -> bool:
     """Return whether the message of a request includes stored content of an unknown size."""
     if isinstance(request, SendMessageRequest) and (request.blob_id or request.draft_id):

@@ -14,8 +14,9 @@ from typing import Final
 
 from mailraft.client import AsyncClient, Consistency, DeleteDocument, PutDocument, errors
 from mailraft.wire import limits
+from mailraft.wire.documents import FORMER_NAMES
 
-PREFIX: Final = "former-names/"
+PREFIX: Final = FORMER_NAMES.prefix
 
 
 async def record_former_name(client: AsyncClient, account_id: str, name: str) -> None:

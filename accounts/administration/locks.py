@@ -16,12 +16,13 @@ from typing import TYPE_CHECKING, Final
 
 from mailraft.accounts.queue.entries import now_ms
 from mailraft.client import AsyncClient, DeleteDocument, PutDocument, errors
+from mailraft.wire.documents import LOCKS
 from mailraft.wire.name_search import WEB_ACCOUNT
 
 if TYPE_CHECKING:
     from mailraft.accounts.administration.context import AdminContext
 
-PREFIX: Final = "web/locks/"
+PREFIX: Final = LOCKS.prefix
 WAIT_MAX_S: Final = 10.0
 # The lease outlasts the work by a margin for clock skew and for a write that is still in flight.
 WORK_MAX_S: Final = 15.0

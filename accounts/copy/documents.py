@@ -5,13 +5,11 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Collection, Iterator
 
-from mailraft.accounts import documents
 from mailraft.accounts.copy import submissions
 from mailraft.accounts.copy.handover import PendingWork, format_record_name
 from mailraft.accounts.copy.policy import CopyPolicy, CopyResult
 from mailraft.accounts.copy.source import CopySource, SourceScan
 from mailraft.accounts.copy.target import CopyTarget
-from mailraft.accounts.documents import Treatment, get_kind
 from mailraft.accounts.lessons import LESSONS_PREFIX
 from mailraft.accounts.queue.entries import now_ms
 from mailraft.accounts.scripts.store import ACTIVE_DOCUMENT, SCRIPTS_PREFIX
@@ -19,12 +17,15 @@ from mailraft.accounts.submissions.history import raise_floor
 from mailraft.accounts.submissions.records import RECORDS_PREFIX
 from mailraft.client import DeleteDocument, DocumentChange, PutDocument
 from mailraft.v1.document_pb2 import Document
-from mailraft.wire import errors
+from mailraft.wire import documents, errors
+from mailraft.wire.data_kinds import Treatment
+from mailraft.wire.documents import get_kind
 from mailraft.wire.limits import PAGE_SIZE_MAX
 
 # For this long, an account remembers what a restore has done, so that a repetition skips it.
 MARKER_LIFETIME_MS = 30 * 86_400_000
 _NAMES_PER_READ = 32  # A document has up to 1 MiB.
+_LESSON_KINDS = (documents.LESSONS, documents.LESSON_QUEUE)
 
 
 class DocumentWriter:
@@ -63,16 +64,15 @@ class DocumentWriter:
             await self._restore_queue(names, existing, dry_run=dry_run)
 
     def _get_treatment(self, name: str) -> Treatment:
-        kind = get_kind(name)
-        if kind is documents.SUBMISSIONS and not submissions.may_lack_submissions(self._policy):
+        if _is_about_submissions(name) and not submissions.may_lack_submissions(self._policy):
             return Treatment.SKIP
-        return kind.get_treatment(self._policy.operation)
+        return get_kind(name).get_treatment(self._policy.operation)
 
     async def _refuse_lost_requests(self, names: set[str], existing: set[str]) -> None:
         """Keep the retry of a submission that is newer than the backup from being sent again."""
         if self._target is None or self._get_treatment(RECORDS_PREFIX) is not Treatment.ADD:
             return
-        if any(get_kind(each) is documents.SUBMISSIONS for each in names - existing):
+        if any(map(_is_about_submissions, names - existing)):
             await raise_floor(self._target.client, self._target.account_id, now_ms())
 
     async def _list_target(self) -> set[str]:
@@ -98,7 +98,7 @@ class DocumentWriter:
             each
             for each in names
             if self._get_treatment(each) in written
-            or (self.pending is not None and get_kind(each) is documents.LESSONS)
+            or (self.pending is not None and get_kind(each) in _LESSON_KINDS)
         ]
         count, target = 0, self._target
         for start in range(0, len(names), _NAMES_PER_READ):
@@ -133,7 +133,7 @@ class DocumentWriter:
     def _plan_mirror(
         self, pending: PendingWork, name: str, original: Document | None, copy: Document | None
     ) -> Iterator[DocumentChange]:
-        if get_kind(name) is documents.LESSONS:
+        if get_kind(name) in _LESSON_KINDS:
             pending.update_lesson(name, original)
             return
         pending.forget(name)
@@ -259,8 +259,12 @@ class DocumentWriter:
 
     def _build_marker(self, subject: str) -> PutDocument:
         digest = hashlib.sha256(f"{self._source.identity}\n{subject}".encode()).hexdigest()
-        name = documents.RESTORE_PREFIX + digest[:32]
+        name = documents.RESTORE_MARKERS.prefix + digest[:32]
         return PutDocument(name, expire_time_ms=now_ms() + MARKER_LIFETIME_MS, if_absent=True)
+
+
+def _is_about_submissions(name: str) -> bool:
+    return name.startswith(documents.SUBMISSIONS.prefix)
 
 
 def _get_value(document: Document) -> tuple[bytes, int, int]:

@@ -18,7 +18,6 @@ from mailraft.accounts import lessons
 from mailraft.accounts.copy.index import CopyIndex
 from mailraft.accounts.copy.target import OWNER_DOCUMENT, CopyTarget, choose_writer
 from mailraft.accounts.document_batches import write_in_batches
-from mailraft.accounts.documents import JOURNAL_PREFIX, is_queued_mail
 from mailraft.accounts.queue.entries import is_claimed, now_ms
 from mailraft.client import (
     AsyncClient,
@@ -29,11 +28,12 @@ from mailraft.client import (
     UpdateDocument,
 )
 from mailraft.v1.document_pb2 import Document
+from mailraft.wire.documents import JOURNAL, is_queued_mail
 from mailraft.wire.limits import PAGE_SIZE_MAX
 
 # If the process dies right after the deletion, the copied entries become due after this time.
 FALLBACK_DELAY_MS: Final = 3_600_000
-_HELD_PREFIX: Final = f"{JOURNAL_PREFIX}held-"
+_HELD_PREFIX: Final = f"{JOURNAL.prefix}held-"
 _NAMES_PER_READ: Final = 32
 
 
@@ -129,7 +129,7 @@ async def finish_handover(
     The source must have been deleted. The function can be called again after an interruption.
     """
     listing = client.list_documents(
-        account_id, JOURNAL_PREFIX, page_size=PAGE_SIZE_MAX, consistency=Consistency.LINEARIZABLE
+        account_id, JOURNAL.prefix, page_size=PAGE_SIZE_MAX, consistency=Consistency.LINEARIZABLE
     )
     # Without the owner, no earlier run can write any more.
     names = sorted([each.name async for each in listing], key=lambda each: each != OWNER_DOCUMENT)

@@ -17,11 +17,11 @@ from typing import Final
 
 from mailraft.accounts.copy.index import CopyIndex
 from mailraft.accounts.copy.target import CopyTarget
-from mailraft.accounts.documents import JOURNAL_PREFIX
 from mailraft.client import AsyncClient, Consistency, DeleteDocument, DocumentChange, PutDocument
 from mailraft.wire import tokens
+from mailraft.wire.documents import JOURNAL
 
-_PREFIX: Final = f"{JOURNAL_PREFIX}messages-"
+_PREFIX: Final = f"{JOURNAL.prefix}messages-"
 _LAST: Final = f"{_PREFIX}last"  # This name sorts after the numbered ones.
 PAIRS_PER_DOCUMENT: Final = 1_000
 _NO_ORIGINAL: Final = "-"

@@ -15,7 +15,6 @@ from typing import Any
 
 from mailraft.accounts.copy.policy import CopyPolicy
 from mailraft.accounts.copy.target import CopyTarget
-from mailraft.accounts.documents import Operation
 from mailraft.accounts.queue.entries import now_ms
 from mailraft.accounts.restored_expiry import describe_expiry, withhold_expiry
 from mailraft.accounts.shares.private_mailboxes import create_private_mailbox
@@ -25,6 +24,7 @@ from mailraft.client.paths import split_paths
 from mailraft.v1 import common_pb2
 from mailraft.v1.mailbox_pb2 import Mailbox
 from mailraft.wire import errors, limits, tokens
+from mailraft.wire.data_kinds import Operation
 
 # A UIDVALIDITY this far in the future came from another server, and no copy will reach it.
 UID_VALIDITY_LEAD_MAX = 1_000_000

@@ -10,9 +10,9 @@ from mailraft.accounts.copy.live_source import LiveSource
 from mailraft.accounts.copy.policy import CopyPolicy, CopyResult
 from mailraft.accounts.copy.reconciler import Reconciler
 from mailraft.accounts.copy.target import CopySupersededError, CopyTarget
-from mailraft.accounts.documents import Operation
 from mailraft.client import AsyncClient, ChangeCause
 from mailraft.v1 import account_pb2, message_pb2
+from mailraft.wire.data_kinds import Operation
 
 __all__ = ["AccountMirror", "CopySupersededError", "finish_handover"]
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 
-from mailraft.accounts.documents import Operation
+from mailraft.wire.data_kinds import Operation
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

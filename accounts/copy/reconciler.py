@@ -9,7 +9,6 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Self
 
-from mailraft.accounts import documents
 from mailraft.accounts.copy import mailboxes
 from mailraft.accounts.copy.documents import DocumentWriter
 from mailraft.accounts.copy.index import PAGE_ROWS, CopyIndex
@@ -21,7 +20,6 @@ from mailraft.accounts.copy.policy import CopyPolicy, CopyResult
 from mailraft.accounts.copy.source import CopySource, SourceScan
 from mailraft.accounts.copy.target import CopyTarget, read_state
 from mailraft.accounts.copy.uidls import copy_uidls
-from mailraft.accounts.documents import Treatment
 from mailraft.accounts.keywords import KeywordSpellings, parse_spellings
 from mailraft.accounts.restored_expiry import describe_expiry
 from mailraft.client import Consistency
@@ -29,7 +27,8 @@ from mailraft.client.calls import INBOX_ID
 from mailraft.client.incarnations import get_incarnation
 from mailraft.v1.mailbox_pb2 import Mailbox
 from mailraft.v1.message_pb2 import Message
-from mailraft.wire import errors, tokens
+from mailraft.wire import documents, errors, tokens
+from mailraft.wire.data_kinds import Treatment
 
 # A pass starts over this often if someone else changes the target in a conflicting way.
 ATTEMPTS_MAX = 25

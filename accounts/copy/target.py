@@ -8,7 +8,6 @@ from typing import Any, Final, TypeVar
 
 from mailraft.accounts.copy import quota
 from mailraft.accounts.document_batches import write_in_batches
-from mailraft.accounts.documents import JOURNAL_PREFIX
 from mailraft.accounts.retry import write_once
 from mailraft.client import (
     AsyncClient,
@@ -22,11 +21,11 @@ from mailraft.client import (
 )
 from mailraft.common.errors import ClusterError
 from mailraft.v1 import account_pb2, delivery_pb2
-from mailraft.wire.submissions import is_submission_document
+from mailraft.wire.documents import JOURNAL, is_closed_to_services
 
 T = TypeVar("T")
 # The etag of this document identifies the one run that may write to a fenced target.
-OWNER_DOCUMENT: Final = f"{JOURNAL_PREFIX}owner"
+OWNER_DOCUMENT: Final = f"{JOURNAL.prefix}owner"
 _ATTEMPTS_MAX: Final = 100
 
 
@@ -51,7 +50,7 @@ def choose_writer(
     client: AsyncClient, operator: AsyncClient, changes: Iterable[DocumentChange]
 ) -> AsyncClient:
     """Return the client for some changes. A service may not write the documents of submissions."""
-    return operator if any(is_submission_document(each.name) for each in changes) else client
+    return operator if any(is_closed_to_services(each.name) for each in changes) else client
 
 
 class CopyTarget:

@@ -8,14 +8,14 @@ from typing import Any, Final, TypeVar
 
 from mailraft.accounts.addresses.delimiter import RecipientDelimiter
 from mailraft.v1 import document_pb2
-from mailraft.wire import errors
+from mailraft.wire import documents, errors
 from mailraft.wire.addresses import ascii_domain, is_valid_domain
-from mailraft.wire.name_search import DOMAIN_RECORDS_PREFIX, WEB_ACCOUNT
+from mailraft.wire.name_search import WEB_ACCOUNT
 
 # Gateways and commands of 0.6.0 already hide this account. They would deliver mail to a new one.
 ACCOUNT: Final = WEB_ACCOUNT
-PREFIX: Final = "domains/"
-NAMES_PREFIX: Final = DOMAIN_RECORDS_PREFIX
+PREFIX: Final = documents.DOMAIN_INDEXES.prefix
+NAMES_PREFIX: Final = documents.DOMAINS.prefix
 POLICY_DOCUMENT: Final = f"{PREFIX}policy"
 SETTINGS_DOCUMENT: Final = f"{PREFIX}gateway-settings"
 _NUMBER_MAX: Final = 2**63 - 1

@@ -5,10 +5,11 @@ from __future__ import annotations
 from typing import Final
 
 from mailraft.client import AsyncClient, Consistency, errors
+from mailraft.wire.documents import WEB_RECORDS, WEB_SESSIONS
 
-PREFIX: Final = "web/"
+PREFIX: Final = WEB_RECORDS.prefix
 ADMIN_DOCUMENT: Final = f"{PREFIX}admin"
-SESSIONS_PREFIX: Final = f"{PREFIX}sessions/"  # Nodes delete these when an account is disabled.
+SESSIONS_PREFIX: Final = WEB_SESSIONS.prefix  # Nodes delete these when an account is disabled.
 
 
 async def is_admin(client: AsyncClient, account_id: str) -> bool:

@@ -18,8 +18,9 @@ from typing import Final, NamedTuple
 from mailraft.client import AsyncClient, DeleteDocument, PutDocument
 from mailraft.v1 import document_pb2
 from mailraft.wire import limits, submissions
+from mailraft.wire.documents import QUEUE
 
-PREFIX: Final = "queue/"
+PREFIX: Final = QUEUE.prefix
 SMTP_KIND: Final = "smtp"
 SUBMIT_KIND: Final = submissions.SUBMIT_KIND
 LOCAL_SUBMIT_KIND: Final = submissions.LOCAL_SUBMIT_KIND

@@ -8,7 +8,7 @@ from mailraft.accounts.addresses.rename_intents import CopyMark, without_marks
 from mailraft.client import AsyncClient, Consistency
 from mailraft.common.errors import ClusterError
 from mailraft.v1 import account_pb2
-from mailraft.wire import errors, submissions
+from mailraft.wire import documents, errors, submissions
 
 
 async def check_operator(client: AsyncClient, operator: AsyncClient, name: str) -> None:
@@ -17,7 +17,7 @@ async def check_operator(client: AsyncClient, operator: AsyncClient, name: str) 
         return
     async with aclosing(client.list_documents(name, submissions.PREFIX, page_size=2)) as listing:
         async for each in listing:
-            if submissions.is_submission_document(each.name):
+            if documents.is_closed_to_services(each.name):
                 break
         else:
             return

@@ -40,8 +40,9 @@ from mailraft.client import (
 )
 from mailraft.v1 import document_pb2
 from mailraft.wire import feature_levels
+from mailraft.wire.documents import SCRIPTS
 
-SCRIPTS_PREFIX: Final = "sieve/scripts/"
+SCRIPTS_PREFIX: Final = SCRIPTS.prefix
 ACTIVE_DOCUMENT: Final = "sieve/active"
 SCRIPTS_MAX: Final = 100
 SCRIPTS_TOTAL_MAX_BYTES: Final = 8 * 1024 * 1024

@@ -16,8 +16,9 @@ from mailraft.client import AsyncClient, Consistency, PutDocument
 from mailraft.client.options import ReadArgs
 from mailraft.v1.document_pb2 import Document
 from mailraft.wire import limits, tokens
+from mailraft.wire.documents import SHARE_POINTERS
 
-PREFIX: Final = "shares/"
+PREFIX: Final = SHARE_POINTERS.prefix
 VIEW_PREFIX: Final = f"{PREFIX}views/"
 
 

@@ -6,7 +6,6 @@ from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from mailraft.accounts.documents import is_portable, is_queued_mail
 from mailraft.accounts.queue.entries import now_ms
 from mailraft.accounts.scripts import out_of_office
 from mailraft.accounts.scripts.store import ACTIVE_DOCUMENT, SCRIPTS_PREFIX
@@ -18,6 +17,7 @@ from mailraft.migrate.document_files import (
     read_document_entries,
 )
 from mailraft.migrate.files import write_file
+from mailraft.wire.documents import is_portable, is_queued_mail
 
 if TYPE_CHECKING:
     from mailraft.client import AsyncClient

@@ -12,7 +12,6 @@ from collections.abc import Collection
 from itertools import islice
 from pathlib import Path
 
-from mailraft.accounts.documents import is_portable, is_script_document
 from mailraft.accounts.scripts.script_errors import ScriptStoreError
 from mailraft.accounts.scripts.store import ACTIVE_DOCUMENT, SCRIPTS_PREFIX, AccountScripts
 from mailraft.accounts.scripts.validation import validate_script
@@ -29,6 +28,7 @@ from mailraft.migrate.imports.script_mailboxes import MailboxNameAdapter
 from mailraft.migrate.sources.sieve_scripts import SourceScripts
 from mailraft.migrate.sources.symlinks import ESCAPES_DIRECTORY, escapes_directory
 from mailraft.wire import errors, feature_levels
+from mailraft.wire.documents import is_portable, is_script_document
 
 _BATCH_SIZE = 64
 # The state records a script both as the source has it, under this prefix, and as it was stored.

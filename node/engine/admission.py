@@ -11,16 +11,13 @@ from collections.abc import Callable, Mapping
 from mailraft.internal.v1 import command_pb2
 from mailraft.internal.v1.command_policy_pb2 import CommandPolicy
 from mailraft.node.common.command_policies import get_policy
+from mailraft.wire import documents
+from mailraft.wire.data_kinds import FullDiskPut
 from mailraft.wire.name_search import WEB_ACCOUNT
-from mailraft.wire.submissions import is_submission_document
 
 # A gateway claims a queue entry by replacing it on the condition of its etag. A full disk accepts
 # such a replacement up to this size, so that queued mail can still be sent and removed.
 REPLACEMENT_MAX_BYTES = 16 * 1024
-# Up to the same size, new documents are accepted for sessions, second factors, tokens and locks.
-_ESSENTIAL_DOCUMENTS = ("web/",)
-# The suspension of a domain that is only configured stores its first record.
-_ESSENTIAL_WEB_ACCOUNT_DOCUMENTS = (*_ESSENTIAL_DOCUMENTS, "domains/")
 
 
 def adds_data(command: command_pb2.Command) -> bool:
@@ -33,20 +30,19 @@ def adds_data(command: command_pb2.Command) -> bool:
 
 def _adds_documents(command: command_pb2.Command) -> bool:
     write = command.write_documents
-    is_web_account = write.account_id == WEB_ACCOUNT
-    essential = _ESSENTIAL_WEB_ACCOUNT_DOCUMENTS if is_web_account else _ESSENTIAL_DOCUMENTS
-    return any(_adds_document(each, essential) for each in write.document_changes)
+    return any(_adds_document(each, write.account_id) for each in write.document_changes)
 
 
-def _adds_document(change: command_pb2.DocumentChange, essential: tuple[str, ...]) -> bool:
+def _adds_document(change: command_pb2.DocumentChange, account_id: str) -> bool:
     if change.operation != command_pb2.DOCUMENT_OPERATION_PUT:
         return False
-    # Mail to many recipients has a large record, and is sent again unless its status is stored.
-    if change.HasField("if_object") and is_submission_document(change.name):
+    accepted = documents.get_kind(change.name, account_id).full_disk
+    is_replacement = change.HasField("if_object")
+    if is_replacement and accepted is FullDiskPut.REPLACEMENT:
         return False
     if len(change.content) > REPLACEMENT_MAX_BYTES:
         return True
-    return not (change.HasField("if_object") or change.name.startswith(essential))
+    return not (is_replacement or accepted is FullDiskPut.SMALL)
 
 
 def _adds_account(command: command_pb2.Command) -> bool:

@@ -155,6 +155,7 @@ def _run_command(txn: Transaction, index: int, command: command_pb2.Command) -> 
         cause=derive_cause(command),
         merge_threads=command.merge_threads,
         record_marks=command.record_marks,
+        collections_level=command.collections_level,
     )
     try:
         reply = _handle(context, command)

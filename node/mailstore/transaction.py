@@ -270,3 +270,4 @@ class CommandContext(NamedTuple):
     cause: int = 0  # The mailraft.v1.ChangeCause with which the feed records the changes.
     merge_threads: bool = False  # A message that refers to several threads merges them.
     record_marks: bool = False  # The change record tells which messages are marked.
+    collections_level: int = 0  # The feature level that selects the reserved collections.

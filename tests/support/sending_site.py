@@ -9,7 +9,6 @@ from typing import Any
 
 from imap_gateway import run_single_node
 from mailraft.accounts.addresses.resolver import AddressResolver
-from mailraft.accounts.documents import is_queued_mail
 from mailraft.accounts.domains.table import Domains
 from mailraft.accounts.queue.entries import now_ms
 from mailraft.accounts.submissions import cancellation, drafts, status
@@ -18,6 +17,7 @@ from mailraft.client import AsyncClient, SendingState
 from mailraft.client.ids import request_ids
 from mailraft.v1 import submission_pb2 as pb
 from mailraft.v1.document_pb2 import Document
+from mailraft.wire.documents import is_queued_mail
 
 ANN = "ann@example.org"
 BOB = "bob@example.org"

@@ -22,14 +22,13 @@ from mailraft.client import errors
 from mailraft.web.core.context import WebContext
 from mailraft.web.core.errors import WebError
 from mailraft.web.records.store import WRITE_DELAY_MAX_MS
+from mailraft.wire.documents import WEB_REQUEST_COLLECTIONS
 from mailraft.wire.name_search import WEB_ACCOUNT
 
 RETENTION_MS: Final = 86_400_000
 # The lease outlasts an attempt by a margin for clock skew and for a write that is still in flight.
 ATTEMPT_MAX_S: Final = 45.0
 LEASE_MS: Final = 60_000
-# A collection has a limited size. With several, one token cannot use up the space of all others.
-_COLLECTIONS: Final = 16
 
 
 @dataclass(frozen=True, slots=True)
@@ -103,8 +102,9 @@ async def run_once(
 
 def _locate(context: WebContext, key: str) -> str:
     derive, token_id = context.services.key.derive, context.caller.token_id
-    collection = derive("requests", token_id)[0] % _COLLECTIONS
-    return f"web/requests-{collection}/{derive('requests', token_id, key).hex()}"
+    # A collection has a limited size. With several, one token cannot fill the space of all.
+    number = derive("requests", token_id)[0] % len(WEB_REQUEST_COLLECTIONS)
+    return f"{WEB_REQUEST_COLLECTIONS[number]}/{derive('requests', token_id, key).hex()}"
 
 
 def _compute_fingerprint(context: WebContext) -> str:

@@ -20,7 +20,6 @@ from mailraft.internal.v1 import pack_service_pb2
 from mailraft.v1 import batch_pb2, cluster_pb2, delivery_pb2, rights_pb2, session_pb2
 from mailraft.v1.options_pb2 import MethodPolicy
 from mailraft.wire import errors, limits, method_policies
-from mailraft.wire.name_search import WEB_ACCOUNT
 from mailraft.wire.server import account_scope, permissions, privileges, role_limits
 from mailraft.wire.server.account_scope import BATCH_ITEM_PATHS, AccountScope
 from mailraft.wire.server.permissions import Permissions
@@ -394,10 +393,10 @@ def authorize_request(method: str, caller: Principal | None, request: Any) -> li
                 check_mutation(each)
     audited = _select_calls(calls, _ALWAYS_AUDITED)
     audited += [
-        AuditedCall(path, f"{WEB_ACCOUNT}/{name}", get_actor(each))
+        AuditedCall(path, f"{each.account_id}/{name}", get_actor(each))
         for path, each in calls
         if path == _WRITE_DOCUMENTS
-        for name in role_limits.list_changed_domains(each)
+        for name in role_limits.list_audited_documents(each)
     ]
     if caller.role is Role.OPERATOR:
         audited += sorted(set(_select_calls(calls, _AUDITED_FOR_OPERATORS)))

@@ -21,15 +21,16 @@ from urllib.parse import quote, unquote_to_bytes
 
 from mailraft.v1 import batch_pb2, delivery_pb2, login_pb2
 from mailraft.wire import (
+    documents,
     errors,
     limits,
     method_policies,
     name_search,
     principals,
     queued_mail,
-    rights,
 )
 from mailraft.wire.addresses import DOMAIN_MAX_LENGTH, ascii_domain
+from mailraft.wire.data_kinds import ScopedWrite
 from mailraft.wire.server import permissions
 from mailraft.wire.server.permissions import Permissions
 
@@ -247,14 +248,15 @@ def _refuse_domain_rename(request: Any, accounts: AccountScope) -> None:
 
 def _restrict_queue_entries(request: Any) -> None:
     """Refuse or mark the queue entries through which a gateway could act for another account."""
-    changes = permissions.list_document_changes(request)
-    if any(each.name.startswith(rights.MOVE_PREFIX) for each in changes):
-        raise errors.AccountNotAllowedError(
-            f"the documents in {rights.MOVE_PREFIX} affect other accounts, but the certificate is "
-            "limited to some accounts"
-        )
-    for each in changes:
-        queued_mail.mark_restricted(each)
+    for each in permissions.list_document_changes(request):
+        kind = documents.get_kind(each.name, request.account_id)
+        if kind.scoped_write is ScopedWrite.REFUSE:
+            raise errors.AccountNotAllowedError(
+                f"{kind.description} affect other accounts, but the certificate is limited to some "
+                "accounts"
+            )
+        if kind.scoped_write is ScopedWrite.MARK:
+            queued_mail.mark_restricted(each)
 
 
 def _filter_deliveries(

@@ -12,7 +12,8 @@ from typing import Any, Final
 
 from mailraft.v1 import document_pb2
 from mailraft.v1.options_pb2 import MethodPolicy
-from mailraft.wire import errors, method_policies, submissions
+from mailraft.wire import documents, errors, method_policies
+from mailraft.wire.data_kinds import DataKind
 
 
 class Permission(enum.StrEnum):
@@ -31,22 +32,6 @@ class Permission(enum.StrEnum):
 Permissions = frozenset[Permission]
 DEFAULT: Final[Permissions] = frozenset()
 
-_LOCKS_PREFIX: Final = "web/locks/"
-_WEB_PREFIX: Final = "web/"
-_SIEVE_PREFIX: Final = "sieve/"
-_IDENTITIES_PREFIX: Final = "$identities/"
-_DIRECTORY_PREFIXES: Final = ("domains/", "former-names/", "shares/", _LOCKS_PREFIX)
-# Gateways and the operator's commands act on these documents with their own rights.
-_INTERNAL_PREFIXES: Final = (
-    "copy/journal/",
-    "learning/",
-    "pop3/",
-    "queue/",
-    "quota/",
-    "restore/",
-    submissions.PREFIX,
-    _WEB_PREFIX,
-)
 _QUOTA_OVERRIDES: Final = ("ignore_quota", "exceed_quota", "quota_grace_bytes")
 
 
@@ -119,11 +104,11 @@ def check_request(granted: Permissions, request: Any) -> None:
         return
     if any(getattr(request, field, False) for field in _QUOTA_OVERRIDES):
         require(granted, Permission.PROVISION, "exceed a quota")
-    for name in _list_read_documents(request):
-        if not name.startswith((*_DIRECTORY_PREFIXES, _WEB_PREFIX)):
+    for kind in _list_read_kinds(request):
+        if not kind.is_readable_with_provision:
             require(granted, Permission.READ, "read these documents")
     for change in list_document_changes(request):
-        for needed in _list_write_permissions(change):
+        for needed in _list_write_permissions(change, request.account_id):
             require(granted, needed, "change these documents")
 
 
@@ -134,30 +119,25 @@ def list_document_changes(request: Any) -> Iterable[document_pb2.DocumentChange]
     return getattr(request, "document_changes", ())
 
 
-def _list_read_documents(request: Any) -> Iterable[str]:
-    """Return the names or the prefix of the documents whose content a request reads."""
+def _list_read_kinds(request: Any) -> Iterable[DataKind]:
+    """Return the kinds of the documents whose content a request can read."""
     match request:
         case document_pb2.GetDocumentsRequest():
-            return request.names
+            return (documents.get_kind(each, request.account_id) for each in request.names)
         case document_pb2.ListDocumentsRequest(with_content=True):
-            return (request.prefix,)
+            return documents.list_kinds(request.prefix, request.account_id)
         case _:
             return ()
 
 
-def _list_write_permissions(change: document_pb2.DocumentChange) -> tuple[Permission, ...]:
+def _list_write_permissions(
+    change: document_pb2.DocumentChange, account_id: str
+) -> Iterable[Permission]:
     """Return the permissions that a change of a document needs, all together."""
-    # A put could bring back a session or a token that has been revoked.
-    is_revocation = change.name.startswith(_WEB_PREFIX) and change.HasField("delete")
-    if is_revocation or change.name.startswith(_DIRECTORY_PREFIXES):
-        return (Permission.PROVISION,)
-    if change.name.startswith((_SIEVE_PREFIX, _IDENTITIES_PREFIX)):
-        # A script can discard new mail, and can redirect it to the caller or to anyone else.
-        # The Bcc of a JMAP Identity receives the mail that the user writes.
-        return (Permission.READ, Permission.MODIFY, Permission.SEND)
-    if change.name.startswith(_INTERNAL_PREFIXES):
-        return (Permission.ALL,)
-    return (Permission.MODIFY,)
+    kind = documents.get_kind(change.name, account_id)
+    if kind.delete_permissions and change.HasField("delete"):
+        return map(Permission, kind.delete_permissions)
+    return map(Permission, kind.write_permissions)
 
 
 def _make_denial(accepted: Permissions, action: str) -> errors.MethodNotAllowedError:

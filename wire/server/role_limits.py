@@ -1,7 +1,8 @@
 """The limits on the requests of the roles web, gateway and service, within their RPCs.
 
 Each rule depends only on the request. A router can therefore enforce it before it combines the
-request with those of other callers, after which a node no longer knows the role.
+request with those of other callers, after which a node no longer knows the role. The table in
+mailraft.wire.documents states which documents each role may use.
 """
 
 from __future__ import annotations
@@ -9,38 +10,30 @@ from __future__ import annotations
 from typing import Any, Final
 
 from mailraft.v1 import document_pb2, mailbox_pb2
-from mailraft.wire import errors, limits, submissions
-from mailraft.wire.name_search import WEB_ACCOUNT
+from mailraft.wire import documents, errors, limits
+from mailraft.wire.data_kinds import WebAccess
 from mailraft.wire.server.permissions import list_document_changes
 
-_WEB_PREFIX: Final = "web/"
-_DOMAINS_PREFIX: Final = "domains/"
-_GATEWAY_SETTINGS: Final = f"{_DOMAINS_PREFIX}gateway-settings"
-_QUEUE_PREFIX: Final = "queue/"
-_SUBMISSION_RECORDS: Final = f"{submissions.PREFIX}records/"
-_WEB_WRITABLE: Final = (_WEB_PREFIX, "shares/", "sieve/out-of-office/")
-_WEB_READABLE: Final = (*_WEB_WRITABLE, "former-names/", "sieve/scripts/")
-_ACTIVE_SCRIPT: Final = "sieve/active"
+_READABLE: Final = (WebAccess.READ, WebAccess.READ_AND_DELETE, WebAccess.READ_AND_WRITE)
 
 
 def check_web_request(request: Any) -> None:
     """Raise MethodNotAllowedError if a request needs more rights than the web process has."""
-    if _concerns_only_domains(request):
-        return
     action = "read the content of these documents"
     match request:
         case document_pb2.GetDocumentsRequest():
-            is_allowed = all(map(_is_readable, request.names))
+            is_allowed = all(_is_readable(each, request.account_id) for each in request.names)
         case document_pb2.ListDocumentsRequest(with_content=True):
-            is_allowed = request.prefix.startswith(_WEB_READABLE)
+            kinds = documents.list_kinds(request.prefix, request.account_id)
+            is_allowed = all(each.web_access in _READABLE for each in kinds)
         case document_pb2.ListDueDocumentsRequest(with_content=True):
-            # The chunks of a queued message have no due time, so they are never listed.
-            prefixes = (*_WEB_READABLE, _QUEUE_PREFIX)
-            is_allowed = all(f"{each}/".startswith(prefixes) for each in request.collections)
+            is_allowed = all(map(_has_readable_due_documents, request.collections))
         case document_pb2.WriteDocumentsRequest():
-            is_allowed, action = all(map(_is_writable, request.changes)), "change these documents"
+            is_allowed = all(_is_writable(each, request.account_id) for each in request.changes)
+            action = "change these documents"
         case mailbox_pb2.DeleteMailboxRequest():
-            is_allowed, action = not request.force, "delete a mailbox with its messages"
+            is_allowed = not request.force
+            action = "delete a mailbox with its messages"
         case _:
             return
     if not is_allowed:
@@ -48,82 +41,61 @@ def check_web_request(request: Any) -> None:
 
 
 def check_gateway_request(request: Any) -> None:
-    """Raise MethodNotAllowedError if a request changes a domain or a record of the web process.
-
-    Those records are authenticated, but a gateway could otherwise put back a revoked one.
-    """
-    if isinstance(request, document_pb2.WriteDocumentsRequest):
-        changes = request.changes
-    elif "document_changes" in request.DESCRIPTOR.fields_by_name:
-        changes = request.document_changes
-    else:
-        return
-    if any(each.name.startswith(_WEB_PREFIX) for each in changes):
-        raise errors.MethodNotAllowedError(
-            f"the role gateway may not change the documents in {_WEB_PREFIX}"
-        )
-    changes_domain = any(
-        each.name.startswith(_DOMAINS_PREFIX) and each.name != _GATEWAY_SETTINGS for each in changes
-    )
-    if changes_domain and request.account_id == WEB_ACCOUNT:
-        raise errors.MethodNotAllowedError("the role gateway may not change domains")
-    if any(each.name == submissions.LIMITS_DOCUMENT for each in changes):
-        raise errors.MethodNotAllowedError("the role gateway may not change sending limits")
+    """Raise MethodNotAllowedError if a request changes documents that gateways may only read."""
+    _refuse_read_only_documents(request, "gateway")
 
 
 def check_service_request(request: Any) -> None:
-    """Raise MethodNotAllowedError if a request bypasses the checks of SubmissionService."""
+    """Raise MethodNotAllowedError if a request changes documents that services may only read."""
+    _refuse_read_only_documents(request, "service")
+
+
+def _refuse_read_only_documents(request: Any, role: str) -> None:
     for each in list_document_changes(request):
-        if submissions.is_submission_document(each.name):
-            raise errors.MethodNotAllowedError(
-                "only gateways and operators may change the documents of submitted mail"
-            )
+        kind = documents.get_kind(each.name, request.account_id)
+        if role in kind.read_only_roles:
+            raise errors.MethodNotAllowedError(f"the role {role} may not change {kind.description}")
 
 
-def list_changed_domains(request: Any) -> list[str]:
-    """Return the documents of domains and of the address policy that a request changes."""
-    is_write = isinstance(request, document_pb2.WriteDocumentsRequest)
-    if not is_write or request.account_id != WEB_ACCOUNT:
+def list_audited_documents(request: Any) -> list[str]:
+    """Return the documents that a request changes and that the audit log must name."""
+    if not isinstance(request, document_pb2.WriteDocumentsRequest):
         return []
-    prefixes = (f"{_DOMAINS_PREFIX}names/", f"{_DOMAINS_PREFIX}policy")
     # The request has not been validated yet.
     changes = request.changes[: limits.DOCUMENTS_PER_CALL_MAX]
     names = (each.name[: limits.DOCUMENT_NAME_MAX_BYTES] for each in changes)
-    return [each for each in names if each.startswith(prefixes)]
-
-
-def _concerns_only_domains(request: Any) -> bool:
-    match request:
-        case document_pb2.GetDocumentsRequest():
-            names = list(request.names)
-        case document_pb2.ListDocumentsRequest():
-            names = [request.prefix]
-        case document_pb2.WriteDocumentsRequest():
-            names = [each.name for each in request.changes]
-        case _:
-            return False
-    # In any other account, documents with this prefix belong to an application.
-    return request.account_id == WEB_ACCOUNT and all(
-        each.startswith(_DOMAINS_PREFIX) for each in names
-    )
+    return [each for each in names if documents.get_kind(each, request.account_id).is_audited]
 
 
 def _is_queue_entry(name: str) -> bool:
-    """Return whether a document is the envelope of a queued message, as opposed to a chunk."""
-    return name.startswith(_QUEUE_PREFIX) and name.count("/") == 2
+    """Return whether a document of the queue is the envelope of a message, and not a chunk."""
+    return name.count("/") == 2
 
 
-def _is_readable(name: str) -> bool:
-    return name.startswith(_WEB_READABLE) or name == _ACTIVE_SCRIPT or _is_queue_entry(name)
+def _is_readable(name: str, account_id: str) -> bool:
+    access = documents.get_kind(name, account_id).web_access
+    if access is WebAccess.MANAGE_QUEUE:
+        return _is_queue_entry(name)
+    return access in _READABLE
 
 
-def _is_writable(change: document_pb2.DocumentChange) -> bool:
-    if change.name == _ACTIVE_SCRIPT:
-        return change.HasField("delete")  # This deactivates a script, whereas a put activates one.
-    if change.name.startswith(_SUBMISSION_RECORDS):
-        # An expiry time marks a submission whose entry was deleted from the queue.
-        return bool(change.update.expire_time_ms) and not change.update.due_time_ms
-    if not change.name.startswith(_QUEUE_PREFIX):
-        return change.name.startswith(_WEB_WRITABLE)
-    # A put could give a message another recipient, and a due time would get a chunk listed.
-    return change.HasField("delete") or (change.HasField("update") and _is_queue_entry(change.name))
+def _has_readable_due_documents(collection: str) -> bool:
+    # The chunks of a queued message have no due time, so they are never listed.
+    allowed = (*_READABLE, WebAccess.MANAGE_QUEUE)
+    return all(each.web_access in allowed for each in documents.list_kinds(f"{collection}/"))
+
+
+def _is_writable(change: document_pb2.DocumentChange, account_id: str) -> bool:
+    match documents.get_kind(change.name, account_id).web_access:
+        case WebAccess.READ_AND_WRITE:
+            return True
+        case WebAccess.READ_AND_DELETE:
+            return change.HasField("delete")
+        case WebAccess.EXPIRE:
+            return bool(change.update.expire_time_ms) and not change.update.due_time_ms
+        case WebAccess.MANAGE_QUEUE:
+            # A put could give a message another recipient, and a due time would get a chunk listed.
+            is_rescheduled = change.HasField("update") and _is_queue_entry(change.name)
+            return is_rescheduled or change.HasField("delete")
+        case _:
+            return False

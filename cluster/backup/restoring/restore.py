@@ -15,7 +15,6 @@ from mailraft.accounts.addresses.directory import FORWARD_ATTRIBUTE, forwarding_
 from mailraft.accounts.copy.policy import CopyPolicy
 from mailraft.accounts.copy.quota import put_back_quota, update_account_record
 from mailraft.accounts.copy.target import read_state
-from mailraft.accounts.documents import PASSWORDS, Operation, Treatment
 from mailraft.accounts.shares.private_mailboxes import describe_exposure
 from mailraft.client import AsyncClient, Consistency
 from mailraft.client.ids import request_ids
@@ -54,6 +53,8 @@ from mailraft.node.consensus.forcing import count_forced_recoveries
 from mailraft.node.services.convert import to_account, to_attribute_records
 from mailraft.v1 import account_pb2, admin_pb2, cluster_pb2
 from mailraft.wire import errors, limits, tokens
+from mailraft.wire.data_kinds import Operation, Treatment
+from mailraft.wire.documents import PASSWORDS
 from mailraft.wire.expiry import get_default_ages
 from mailraft.wire.name_search import WEB_ACCOUNT
 from mailraft.wire.slots import SLOTS, compute_slot

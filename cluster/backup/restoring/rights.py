@@ -12,7 +12,6 @@ from functools import partial
 from typing import Final, NamedTuple
 
 from mailraft.accounts.addresses.rename_intents import CopyMark
-from mailraft.accounts.documents import RESTORE_PREFIX
 from mailraft.accounts.retry import write_once
 from mailraft.accounts.shares import names
 from mailraft.accounts.shares.grants import require_sharing, split_changes
@@ -25,9 +24,10 @@ from mailraft.node.services.convert import to_account
 from mailraft.v1.account_pb2 import Account
 from mailraft.v1.common_pb2 import Grantee
 from mailraft.v1.rights_pb2 import Grant
+from mailraft.wire.documents import RESTORE_MARKERS
 
 # An account with this document has received its grants, so a repeated restore undoes no revocation.
-_MARKER: Final = f"{RESTORE_PREFIX}rights"
+_MARKER: Final = f"{RESTORE_MARKERS.prefix}rights"
 
 
 class _Identity(NamedTuple):

@@ -14,7 +14,6 @@ from functools import partial
 from typing import Final
 
 from mailraft.accounts.conflicts import retry_on_conflict
-from mailraft.accounts.documents import IDENTITIES_PREFIX
 from mailraft.accounts.domains.suspension import DomainSuspendedError
 from mailraft.accounts.submissions.records import SubmissionRecord
 from mailraft.accounts.submissions.senders import SenderRules
@@ -26,8 +25,9 @@ from mailraft.gateway.jmap.core.writing import SinglyWrittenType, object_not_fou
 from mailraft.gateway.jmap.message.fields import is_address, parse_addresses
 from mailraft.v1 import common_pb2, document_pb2
 from mailraft.wire.addresses import fold
+from mailraft.wire.documents import IDENTITIES
 
-PREFIX: Final = IDENTITIES_PREFIX
+PREFIX: Final = IDENTITIES.prefix
 CREATED_MAX: Final = 100
 DOCUMENT_MAX_BYTES: Final = 64 * 1024
 _CREATED: Final = "C"  # This begins the ID of an Identity that a client has created.

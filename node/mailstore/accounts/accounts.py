@@ -17,6 +17,7 @@ from mailraft.node.mailstore.maintenance import retention
 from mailraft.node.mailstore.rights import commands as grant_commands
 from mailraft.node.mailstore.transaction import CommandContext
 from mailraft.v1 import common_pb2, error_pb2
+from mailraft.wire.documents import WEB_SESSIONS
 
 _ACCOUNT = record_pb2.OBJECT_KIND_ACCOUNT
 _MAILBOX = record_pb2.OBJECT_KIND_MAILBOX
@@ -121,7 +122,7 @@ def update_account(
 def _delete_web_sessions(account: AccountChange) -> None:
     """Delete the sessions, which would otherwise resume when the account is enabled again."""
     first, offset = (
-        keys.document(account.prefix, "web/sessions/"),
+        keys.document(account.prefix, WEB_SESSIONS.prefix),
         len(keys.document(account.prefix)),
     )
     if stored := list(account.txn.scan(first, keys.prefix_end(first))):

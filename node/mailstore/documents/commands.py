@@ -14,6 +14,7 @@ from mailraft.node.mailstore.documents.rows import DocumentRows, is_expired
 from mailraft.node.mailstore.errors import MailstoreError
 from mailraft.node.mailstore.transaction import CommandContext
 from mailraft.v1 import error_pb2
+from mailraft.wire.documents import get_reserved_collections
 
 _MUST_EXIST = (command_pb2.DOCUMENT_OPERATION_UPDATE, command_pb2.DOCUMENT_OPERATION_CHECK)
 
@@ -21,14 +22,17 @@ _MUST_EXIST = (command_pb2.DOCUMENT_OPERATION_UPDATE, command_pb2.DOCUMENT_OPERA
 def write(context: CommandContext, command: command_pb2.WriteDocuments) -> command_pb2.Reply:
     """Apply changes to the documents of an account atomically, with a single MODSEQ."""
     account = open_account(context, command)
-    apply_changes(account, command.document_changes)
+    apply_changes(account, command)
     return command_pb2.Reply(
         format=rules.FORMAT, documents=command_pb2.DocumentsOutcome(), state=account.close()
     )
 
 
-def apply_changes(account: AccountChange, changes: Sequence[command_pb2.DocumentChange]) -> None:
+def apply_changes(
+    account: AccountChange, command: command_pb2.WriteDocuments | command_pb2.Append
+) -> None:
     """Apply changes to documents. If this raises, the caller must roll back the transaction."""
+    changes = command.document_changes
     if not changes:
         return
     validation.check_changes(changes, "changes")
@@ -54,8 +58,9 @@ def apply_changes(account: AccountChange, changes: Sequence[command_pb2.Document
                 rows.write(change.name, stored, _update_times(account, stored, change), None)
             case command_pb2.DOCUMENT_OPERATION_DELETE if stored is not None:
                 rows.delete(change.name, stored)
+    reserved = get_reserved_collections(command.account_id, account.context.collections_level)
     # The limits apply to the result, so a full collection can replace one document with another.
-    _check_limits(rows.list_collections())
+    _check_limits(rows.list_collections(), reserved)
     rows.close()
 
 
@@ -135,8 +140,11 @@ def _check_precondition(
     )
 
 
-def _check_limits(collections: Sequence[record_pb2.CollectionTotals]) -> None:
-    if len(collections) > rules.COLLECTIONS_PER_ACCOUNT_MAX:
+def _check_limits(
+    collections: Sequence[record_pb2.CollectionTotals], reserved: frozenset[str]
+) -> None:
+    counted = sum(each.name not in reserved for each in collections)
+    if counted > rules.COLLECTIONS_PER_ACCOUNT_MAX:
         raise MailstoreError(
             error_pb2.ERROR_REASON_LIMIT_REACHED,
             f"limit reached: at most {rules.COLLECTIONS_PER_ACCOUNT_MAX} collections of documents "

@@ -97,7 +97,7 @@ def append(context: CommandContext, command: command_pb2.Append) -> command_pb2.
     if len(command.items) > rules.MESSAGES_PER_COMMAND_MAX:
         raise limit_reached_error("messages", rules.MESSAGES_PER_COMMAND_MAX)
     account = open_account(context, command)
-    documents.apply_changes(account, command.document_changes)
+    documents.apply_changes(account, command)
     reply = command_pb2.Reply(format=rules.FORMAT)
     reply.append.SetInParent()
     replaced = _select_replaced(account, command)

@@ -18,12 +18,11 @@ from mailraft.node.engine import keys
 from mailraft.node.mailstore import rules
 from mailraft.node.mailstore.errors import MailstoreError, mailbox_not_found_error
 from mailraft.v1 import error_pb2
-from mailraft.wire import rights
+from mailraft.wire import documents, rights
+from mailraft.wire.data_kinds import DataKind, DelegateAccess
 from mailraft.wire.name_search import TEAM_ATTRIBUTE
 
 WHOLE_ACCOUNT = 0  # This is also the parent of the top-level mailboxes.
-# These documents are the only ones that an administrator of the whole account may use.
-SIEVE_PREFIX = "sieve/"
 
 
 @dataclass(frozen=True, slots=True)
@@ -110,12 +109,12 @@ class Delegate:
         if not self.records:
             raise rights_missing_error("the principal has no rights in this account")
 
-    def require_documents(self, names: Iterable[str]) -> None:
-        """Raise RIGHTS_MISSING unless the delegate may read and change some documents."""
+    def require_documents(self, kinds: Iterable[DataKind]) -> None:
+        """Raise RIGHTS_MISSING unless the delegate may read and change documents of some kinds."""
         # A Sieve script can forward all future mail.
         self.require(WHOLE_ACCOUNT, rights.ADMINISTER)
-        if not all(each.startswith(SIEVE_PREFIX) for each in names):
-            raise owner_only_error(f"use documents outside {SIEVE_PREFIX}")
+        if not all(each.delegate_access is DelegateAccess.ADMINISTER for each in kinds):
+            raise owner_only_error(f"use documents outside {documents.SIEVE_MEMORY.prefix}")
 
     def require_blob(self, view: View, prefix: bytes, index: int, ordinal: int) -> None:
         """Raise BLOB_NOT_FOUND unless the delegate may name a blob, whose ID is easy to guess."""

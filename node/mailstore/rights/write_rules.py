@@ -25,7 +25,8 @@ from mailraft.node.mailstore.rights.delegate import (
 )
 from mailraft.node.mailstore.transaction import CommandContext, Transaction
 from mailraft.v1 import common_pb2
-from mailraft.wire import rights
+from mailraft.wire import documents, rights
+from mailraft.wire.data_kinds import DelegateAccess
 
 _REMOVE = rights.READ | rights.MARK_DELETED | rights.EXPUNGE
 _INBOX = pb.Target(role=common_pb2.MAILBOX_ROLE_INBOX)
@@ -95,8 +96,12 @@ def _check_append(scope: _WriteScope, command: pb.Append) -> None:
     if command.is_submission:
         if not scope.delegate.has(WHOLE_ACCOUNT, rights.SEND_AS):
             raise rights_missing_error("the principal lacks send_as in this account")
-    elif not all(each.name.startswith(rights.MOVE_PREFIX) for each in command.document_changes):
-        raise owner_only_error(f"append with documents outside {rights.MOVE_PREFIX}")
+        return
+    for change in command.document_changes:
+        if documents.get_kind(change.name).delegate_access is not DelegateAccess.APPEND:
+            raise owner_only_error(
+                f"append with documents outside {documents.PENDING_MOVES.prefix}"
+            )
 
 
 def _check_upload(
@@ -191,7 +196,8 @@ def _check_set_rights(scope: _WriteScope, command: pb.SetRights) -> None:
 
 
 def _check_write_documents(scope: _WriteScope, command: pb.WriteDocuments) -> None:
-    scope.delegate.require_documents(each.name for each in command.document_changes)
+    kinds = (documents.get_kind(each.name) for each in command.document_changes)
+    scope.delegate.require_documents(kinds)
 
 
 _RULES: Mapping[str, Callable[[_WriteScope, Any], None]] = {

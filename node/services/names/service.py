@@ -28,7 +28,8 @@ from mailraft.wire.addresses import (
     is_valid_domain,
     needs_pointer,
 )
-from mailraft.wire.name_search import DOMAIN_RECORDS_PREFIX, WEB_ACCOUNT
+from mailraft.wire.documents import DOMAINS
+from mailraft.wire.name_search import WEB_ACCOUNT
 
 PAGE_NAMES: Final = 200
 FOLDED_NAME_MAX_BYTES: Final = 4_096
@@ -77,7 +78,7 @@ class NamePointerService(name_pointer_service_pb2_grpc.NamePointerServiceService
         if not is_valid_domain(request.domain):
             raise validate.bad_field_error("domain", "must be a domain name")
         read = document_pb2.GetDocumentsRequest(
-            account_id=WEB_ACCOUNT, names=[DOMAIN_RECORDS_PREFIX + ascii_domain(request.domain)]
+            account_id=WEB_ACCOUNT, names=[DOMAINS.prefix + ascii_domain(request.domain)]
         )
         read.read_options.consistency = common_pb2.CONSISTENCY_LINEARIZABLE
         try:

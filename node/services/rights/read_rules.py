@@ -21,7 +21,7 @@ from mailraft.node.mailstore.rights.delegate import (
 )
 from mailraft.node.services import validate
 from mailraft.v1 import common_pb2, error_pb2, search_pb2
-from mailraft.wire import rights
+from mailraft.wire import documents, rights
 
 # Within one mailbox, these conditions depend on nothing but the message itself.
 MESSAGE_CONDITIONS = frozenset(
@@ -197,8 +197,12 @@ RULES: Mapping[str, Callable[[ReadScope, Any], None]] = {
     "BatchGetThreads": _check_threads,
     "GetDisplayThread": _check_any_mailbox,
     "ListChanges": _check_changes,
-    "GetDocuments": lambda scope, request: scope.delegate.require_documents(request.names),
-    "ListDocuments": lambda scope, request: scope.delegate.require_documents([request.prefix]),
+    "GetDocuments": lambda scope, request: scope.delegate.require_documents(
+        map(documents.get_kind, request.names)
+    ),
+    "ListDocuments": lambda scope, request: scope.delegate.require_documents(
+        documents.list_kinds(request.prefix)
+    ),
     "ListRights": lambda scope, request: scope.require_id(request.mailbox_id, rights.ADMINISTER),
     "GetMyRights": lambda scope, request: scope.require_id(request.mailbox_id, 0),
 }

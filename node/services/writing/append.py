@@ -13,7 +13,8 @@ from mailraft.node.services.writing.content import DecompressionBudget, prepare
 from mailraft.v1 import change_pb2
 from mailraft.v1 import delivery_pb2 as pb
 from mailraft.wire import bodies, feature_levels, limits, tokens
-from mailraft.wire.submissions import is_submission_document
+from mailraft.wire.data_kinds import DelegateAccess
+from mailraft.wire.documents import get_kind
 
 ITEMS_MAX = limits.APPEND_MESSAGES_MAX
 _CAUSES = (
@@ -123,7 +124,8 @@ def _build_action(
     if call.node.cluster.feature_level >= feature_levels.QUOTA_GRACE:
         action.quota_grace_bytes = request.quota_grace_bytes
     if document_changes and call.node.cluster.feature_level >= feature_levels.SUBMISSIONS:
-        action.is_submission = all(is_submission_document(each.name) for each in document_changes)
+        kinds = (get_kind(each.name) for each in document_changes)
+        action.is_submission = all(each.delegate_access is DelegateAccess.SEND_AS for each in kinds)
     return action
 
 

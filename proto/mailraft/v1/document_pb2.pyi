@@ -12,7 +12,8 @@ Every document belongs to a collection, which is its name without the last segme
 two segments. "sieve/active" is in "sieve", and "queue/smtp/7/0" is in "queue/smtp". A name
 therefore has at least two segments, and the name of a collection has at most 128 bytes. An
 account has at most 32 collections, each with at most 50,000 documents and 512 MiB. These limits
-apply per collection so that one full collection does not block the others. Documents do not
+apply per collection so that one full collection does not block the others. From feature level 7
+on, the collections of mailraft's own documents do not count toward the 32. Documents do not
 count toward the account's quota.
 """
 

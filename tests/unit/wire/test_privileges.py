@@ -2,10 +2,9 @@
 
 import pytest
 
-from mailraft.accounts import documents
 from mailraft.router.core.methods import METHODS
 from mailraft.v1 import batch_pb2, blob_pb2, delivery_pb2, document_pb2, login_pb2
-from mailraft.wire import errors
+from mailraft.wire import documents, errors
 from mailraft.wire.server import access, account_scope, permissions, privileges
 from mailraft.wire.server.access import Principal, Role
 from mailraft.wire.server.account_scope import ALL, AccountScope, filter_request
@@ -94,15 +93,15 @@ def test_a_call_that_needs_the_scope_is_never_batched():
 
 def test_changing_mail_changes_no_document_of_mailraft():
     """Every kind of account data is protected, also where its change accompanies an append."""
-    for kind in documents.KINDS:
-        for prefix in kind.prefixes:
-            changes = [{"name": f"{prefix}a/b", "put": {}}]
-            for request in (
-                document_pb2.WriteDocumentsRequest(changes=changes),
-                delivery_pb2.AppendMessagesRequest(document_changes=changes),
-            ):
-                is_own = kind is documents.APPLICATION_DOCUMENTS
-                assert _is_allowed(request, "read modify deliver login") == is_own, prefix
+    patterns = [pattern for kind in documents.KINDS for pattern in kind.patterns]
+    names = [f"{each}a/b" if each.endswith("/") else each for each in patterns]
+    for name in (*names, "a/b"):
+        changes = [{"name": name, "put": {}}]
+        for request in (
+            document_pb2.WriteDocumentsRequest(account_id="$web", changes=changes),
+            delivery_pb2.AppendMessagesRequest(account_id="$web", document_changes=changes),
+        ):
+            assert _is_allowed(request, "read modify deliver login") == (name == "a/b"), name
 
 
 def test_provisioning_reaches_no_mail_through_documents():

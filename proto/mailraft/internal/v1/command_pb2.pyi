@@ -138,6 +138,7 @@ class Command(_message.Message):
     CLOSE_DISABLED_TEAM_FIELD_NUMBER: _builtins.int
     MERGE_THREADS_FIELD_NUMBER: _builtins.int
     RECORD_MARKS_FIELD_NUMBER: _builtins.int
+    COLLECTIONS_LEVEL_FIELD_NUMBER: _builtins.int
     CREATE_ACCOUNT_FIELD_NUMBER: _builtins.int
     UPDATE_ACCOUNT_FIELD_NUMBER: _builtins.int
     CREATE_MAILBOX_FIELD_NUMBER: _builtins.int
@@ -205,6 +206,10 @@ class Command(_message.Message):
     """A new or undeleted message that refers to several threads merges them."""
     record_marks: _builtins.bool
     """The change record tells which messages are marked (ObjectChange.was_marked)."""
+    collections_level: _builtins.int
+    """The collections that mailraft.wire.documents reserves at this feature level do not count
+    towards the limit of an account. With 0, all collections count.
+    """
     @_builtins.property
     def incarnation(self) -> Global___Incarnation:
         """If present, the command is rejected unless the account has this incarnation."""
@@ -298,6 +303,7 @@ class Command(_message.Message):
         close_disabled_team: _builtins.bool = ...,
         merge_threads: _builtins.bool = ...,
         record_marks: _builtins.bool = ...,
+        collections_level: _builtins.int = ...,
         create_account: Global___CreateAccount | None = ...,
         update_account: Global___UpdateAccount | None = ...,
         create_mailbox: Global___CreateMailbox | None = ...,
@@ -335,7 +341,7 @@ class Command(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "adjust_clock", b"adjust_clock", "append", b"append", "begin_upload", b"begin_upload", "cold", b"cold", "collect_bodies", b"collect_bodies", "copy_messages", b"copy_messages", "create_account", b"create_account", "create_mailbox", b"create_mailbox", "delete_account", b"delete_account", "delete_mailbox", b"delete_mailbox", "deliver", b"deliver", "derive_again", b"derive_again", "do_chore", b"do_chore", "drop_upload", b"drop_upload", "expire_messages", b"expire_messages", "expunge_messages", b"expunge_messages", "incarnation", b"incarnation", "modify_keywords", b"modify_keywords", "move_messages", b"move_messages", "purge_expunged", b"purge_expunged", "read_barrier", b"read_barrier", "record_login", b"record_login", "reset_request_count", b"reset_request_count", "set_alias", b"set_alias", "set_password", b"set_password", "set_rights", b"set_rights", "split", b"split", "start_feed", b"start_feed", "undelete_messages", b"undelete_messages", "update_account", b"update_account", "update_mailbox", b"update_mailbox", "update_memberships", b"update_memberships", "update_name_pointers", b"update_name_pointers", "upload_part", b"upload_part", "write_documents", b"write_documents"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "adjust_clock", b"adjust_clock", "append", b"append", "begin_upload", b"begin_upload", "body_base", b"body_base", "body_count", b"body_count", "close_disabled_team", b"close_disabled_team", "cold", b"cold", "collect_bodies", b"collect_bodies", "copy_messages", b"copy_messages", "create_account", b"create_account", "create_mailbox", b"create_mailbox", "delete_account", b"delete_account", "delete_mailbox", b"delete_mailbox", "deliver", b"deliver", "derive_again", b"derive_again", "do_chore", b"do_chore", "drop_upload", b"drop_upload", "expire_messages", b"expire_messages", "expunge_messages", b"expunge_messages", "fingerprint", b"fingerprint", "grantee_ids", b"grantee_ids", "incarnation", b"incarnation", "merge_threads", b"merge_threads", "modify_keywords", b"modify_keywords", "move_messages", b"move_messages", "purge_expunged", b"purge_expunged", "read_barrier", b"read_barrier", "record_login", b"record_login", "record_marks", b"record_marks", "request_id", b"request_id", "reset_request_count", b"reset_request_count", "set_alias", b"set_alias", "set_password", b"set_password", "set_rights", b"set_rights", "split", b"split", "start_feed", b"start_feed", "step_messages", b"step_messages", "time_ms", b"time_ms", "undelete_messages", b"undelete_messages", "undelete_window_ms", b"undelete_window_ms", "update_account", b"update_account", "update_mailbox", b"update_mailbox", "update_memberships", b"update_memberships", "update_name_pointers", b"update_name_pointers", "upload_part", b"upload_part", "write_documents", b"write_documents"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "adjust_clock", b"adjust_clock", "append", b"append", "begin_upload", b"begin_upload", "body_base", b"body_base", "body_count", b"body_count", "close_disabled_team", b"close_disabled_team", "cold", b"cold", "collect_bodies", b"collect_bodies", "collections_level", b"collections_level", "copy_messages", b"copy_messages", "create_account", b"create_account", "create_mailbox", b"create_mailbox", "delete_account", b"delete_account", "delete_mailbox", b"delete_mailbox", "deliver", b"deliver", "derive_again", b"derive_again", "do_chore", b"do_chore", "drop_upload", b"drop_upload", "expire_messages", b"expire_messages", "expunge_messages", b"expunge_messages", "fingerprint", b"fingerprint", "grantee_ids", b"grantee_ids", "incarnation", b"incarnation", "merge_threads", b"merge_threads", "modify_keywords", b"modify_keywords", "move_messages", b"move_messages", "purge_expunged", b"purge_expunged", "read_barrier", b"read_barrier", "record_login", b"record_login", "record_marks", b"record_marks", "request_id", b"request_id", "reset_request_count", b"reset_request_count", "set_alias", b"set_alias", "set_password", b"set_password", "set_rights", b"set_rights", "split", b"split", "start_feed", b"start_feed", "step_messages", b"step_messages", "time_ms", b"time_ms", "undelete_messages", b"undelete_messages", "undelete_window_ms", b"undelete_window_ms", "update_account", b"update_account", "update_mailbox", b"update_mailbox", "update_memberships", b"update_memberships", "update_name_pointers", b"update_name_pointers", "upload_part", b"upload_part", "write_documents", b"write_documents"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType_action: _TypeAlias = _typing.Literal["create_account", "update_account", "create_mailbox", "deliver", "append", "read_barrier", "modify_keywords", "update_memberships", "move_messages", "copy_messages", "expunge_messages", "undelete_messages", "update_mailbox", "delete_mailbox", "delete_account", "do_chore", "collect_bodies", "purge_expunged", "begin_upload", "upload_part", "drop_upload", "set_password", "set_alias", "derive_again", "write_documents", "record_login", "split", "cold", "reset_request_count", "update_name_pointers", "set_rights", "adjust_clock", "start_feed", "expire_messages"]  # noqa: Y015
     _WhichOneofArgType_action: _TypeAlias = _typing.Literal["action", b"action"]  # noqa: Y015

@@ -15,7 +15,6 @@ from backed_up_shard import CLUSTER, GROUP, START_MS, BackedUpShard
 from intercepted_calls import Killed, kill_at_call
 from mailraft.accounts.copy import messages
 from mailraft.accounts.copy.policy import CopyPolicy
-from mailraft.accounts.documents import Operation
 from mailraft.client import AsyncClient
 from mailraft.client.options import Consistency, MailboxRole
 from mailraft.client.results import NewMessage
@@ -39,6 +38,7 @@ from mailraft.internal.v1 import command_pb2
 from mailraft.node.consensus.forcing import FORCED_VERSION
 from mailraft.wire import errors
 from mailraft.wire.credentials import Insecure
+from mailraft.wire.data_kinds import Operation
 from three_nodes import ThreeNodes as Cluster
 from three_nodes import run_three_nodes
 

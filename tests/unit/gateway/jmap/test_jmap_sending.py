@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from mailraft.accounts.documents import Treatment, get_kind
+from mailraft.wire.data_kinds import Treatment
+from mailraft.wire.documents import get_kind
 from scripted_relay import wait_until
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
@@ -148,6 +149,6 @@ async def test_an_identity_is_not_restored_into_another_account(site, user):
     created = await user.create("Identity", values)
     documents = site.api.connect().list_documents(user.name, "")
     [name] = [each.name async for each in documents if created["id"] in each.name]
-    kind = get_kind(name)
+    kind = get_kind(name).treatments
     assert kind.restore_into is Treatment.SKIP
     assert {kind.rename, kind.restore, kind.migrate} == {Treatment.COPY}

@@ -6,7 +6,6 @@ from dataclasses import replace
 
 import pytest
 
-from mailraft.accounts import documents
 from mailraft.accounts.logins.web_documents import ADMIN_DOCUMENT, SESSIONS_PREFIX
 from mailraft.accounts.renaming.account import rename_account
 from mailraft.client import PutDocument, errors
@@ -18,6 +17,8 @@ from mailraft.gateway.auth.authenticator import (
 )
 from mailraft.gateway.auth.logins import LoginOptions
 from mailraft.web.records.sessions import SESSIONS_PER_ACCOUNT_MAX
+from mailraft.wire import documents
+from mailraft.wire.data_kinds import Operation, Treatment
 from web_site import PASSWORD, hash_password
 
 pytestmark = [pytest.mark.slow, pytest.mark.asyncio(loop_scope="module")]
@@ -161,4 +162,4 @@ async def test_an_outage_of_the_store_logs_nobody_out(site, name, monkeypatch):
 async def test_no_operation_copies_the_records(document):
     """Renames, restores, exports and imports skip the documents of the web process."""
     kind = documents.get_kind(document)
-    assert {kind.get_treatment(each) for each in documents.Operation} == {documents.Treatment.SKIP}
+    assert {kind.get_treatment(each) for each in Operation} == {Treatment.SKIP}

@@ -1,0 +1,95 @@
+"""Builds docs/reference/documents.md from the table in mailraft.wire.documents."""
+
+from collections.abc import Callable, Iterable
+
+from mailraft.wire import documents, feature_levels, limits
+from mailraft.wire.data_kinds import DataKind, Treatment
+from mailraft.wire.name_search import WEB_ACCOUNT
+
+RenderTable = Callable[[Iterable[str], Iterable[Iterable[str]]], str]
+
+PAGE = """# Reserved documents
+
+{generated}
+
+mailraft stores its own records among the [documents](../client.md#documents) of an account.
+Applications must not use these first segments: {segments}.
+
+The account `{web_account}`, which belongs to mailraft, also has {web_segments}.
+
+## Permissions and copies
+
+A name that ends in a slash is a prefix, and the longest matching name applies. The column `change`
+has the permissions that a [limited certificate](../security.md#limit-a-service) needs together.
+"Never" means that no service may change the documents. The other columns state what a rename, a
+restore under the same name, and an export do with them:
+
+- copy: The target gets the documents of the source.
+- add: Only the documents that the target lacks are written.
+- translate: The documents are rewritten for the IDs of the target.
+- hand over: The work becomes due in the new account once the old one is deleted.
+- on request: The mail is queued again only with `--requeue`.
+
+{table}
+
+## Collections
+
+From feature level {level} on, these collections do not count towards the {limit} of an account:
+{collections}.
+
+In `{web_account}`, the same holds for {web_collections}.
+"""
+_HEADERS = ("name", "content", "read", "change", "rename", "restore", "export")
+
+
+def render(generated: str, render_table: RenderTable) -> str:
+    """Return the content of the page."""
+    kinds = [each for each in documents.KINDS if each.patterns]
+    kinds.sort(key=lambda each: each.patterns)
+    general = [each for each in kinds if not each.only_in_web_account]
+    web_only = [each for each in kinds if each.only_in_web_account]
+    collections = documents.get_reserved_collections("", feature_levels.LEVEL)
+    web_collections = documents.get_reserved_collections(WEB_ACCOUNT, feature_levels.LEVEL)
+    rows = map(_build_row, [*kinds, documents.APPLICATION_DOCUMENTS])
+    return PAGE.format(
+        generated=generated,
+        segments=_format_names(_list_segments(general)),
+        web_account=WEB_ACCOUNT,
+        web_segments=_format_names(_list_segments(web_only)),
+        table=render_table(_HEADERS, rows),
+        level=feature_levels.RESERVED_COLLECTIONS,
+        limit=limits.COLLECTIONS_PER_ACCOUNT_MAX,
+        collections=_format_names(collections),
+        web_collections=_format_names(web_collections - collections),
+    )
+
+
+def _list_segments(kinds: Iterable[DataKind]) -> set[str]:
+    return {pattern.partition("/")[0] + "/" for kind in kinds for pattern in kind.patterns}
+
+
+def _format_names(names: Iterable[str]) -> str:
+    return ", ".join(f"`{each}`" for each in sorted(names))
+
+
+def _build_row(kind: DataKind) -> tuple[str, ...]:
+    names = _format_names(kind.patterns) or "Any other"
+    if kind.only_in_web_account:
+        names += f" in `{WEB_ACCOUNT}`"
+    content = kind.description[0].upper() + kind.description[1:]
+    readers = "`read` or `provision`" if kind.is_readable_with_provision else "`read`"
+    treatments = (kind.treatments.rename, kind.treatments.restore, kind.treatments.migrate)
+    return names, content, readers, _describe_writers(kind), *map(_describe_treatment, treatments)
+
+
+def _describe_writers(kind: DataKind) -> str:
+    if "service" in kind.read_only_roles:
+        return "never"
+    writers = _format_names(kind.write_permissions)
+    if kind.delete_permissions and kind.delete_permissions != kind.write_permissions:
+        writers += f"; {_format_names(kind.delete_permissions)} to delete"
+    return writers
+
+
+def _describe_treatment(treatment: Treatment) -> str:
+    return treatment.name.lower().replace("_", " ")
