@@ -36,11 +36,13 @@ class DocumentWriter:
     ) -> None:
         self._source, self._target, self._policy, self._result = source, target, policy, result
         self.pending = PendingWork(target) if target is not None and policy.is_mirror else None
+        self._limit_error: errors.LimitReachedError | None = None
 
     async def write(self, scan: SourceScan, *, dry_run: bool = False) -> None:
         """Copy the documents that a scan lists, and add the counts and notes to the result.
 
-        Raises FeatureNotEnabledError if the cluster cannot store documents.
+        Raises FeatureNotEnabledError if the cluster cannot store documents. The caller must call
+        `check_complete` once it has copied the mail.
         """
         policy, names = self._policy, set(scan.documents)
         existing = await self._list_target() if scan.is_complete else names
@@ -51,17 +53,42 @@ class DocumentWriter:
         marker = self._build_marker(f"documents at {scan.state}")
         if not (is_once and marker.name in existing):
             surplus = () if policy.keep else self._find_surplus(existing - names, existing)
-            # In this order, the active script exists at every step.
-            order = [*sorted(names, key=lambda each: (each == ACTIVE_DOCUMENT, each)), *surplus]
             if not dry_run:
                 await self._refuse_lost_requests(names, existing)
-            count = await self._copy(order, existing, dry_run=dry_run)
+            count = await self._copy_all(names, surplus, existing, dry_run=dry_run)
             self._result.documents += count
-            if is_once and count and self._target is not None and not dry_run:
+            is_finished = count > 0 and self._limit_error is None and not dry_run
+            if is_once and is_finished and self._target is not None:
                 await self._target.write_documents([marker])
         await self._report_skipped(names)
         if documents.QUEUED_MAIL.get_treatment(policy.operation) is Treatment.ON_REQUEST:
             await self._restore_queue(names, existing, dry_run=dry_run)
+
+    def check_complete(self) -> None:
+        """Raise LimitReachedError if the target had no capacity for some documents of applications."""
+        if self._limit_error is not None:
+            raise self._limit_error
+
+    async def _copy_all(
+        self, names: set[str], surplus: Collection[str], existing: set[str], *, dry_run: bool
+    ) -> int:
+        """Copy mailraft's documents and then those of applications, and count the changes."""
+        self._limit_error = None
+        # In this order, the active script exists at every step.
+        order = sorted(names, key=lambda each: (each == ACTIVE_DOCUMENT, each))
+        own = [each for each in (*order, *surplus) if not self._belongs_to_application(each)]
+        count = await self._copy(own, existing, dry_run=dry_run)
+        # The deletions come first, because the target may have no collection to spare.
+        others = [each for each in (*surplus, *order) if self._belongs_to_application(each)]
+        try:
+            count += await self._copy(others, existing, dry_run=dry_run)
+        except errors.LimitReachedError as error:
+            # The documents of an application must not keep the mail from being restored.
+            self._limit_error = error
+        return count
+
+    def _belongs_to_application(self, name: str) -> bool:
+        return get_kind(name, self._result.account_id) is documents.APPLICATION_DOCUMENTS
 
     def _get_treatment(self, name: str) -> Treatment:
         if _is_about_submissions(name) and not submissions.may_lack_submissions(self._policy):

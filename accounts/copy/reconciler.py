@@ -155,6 +155,7 @@ class Reconciler:
         await self._write_messages(scan, plan)
         self.result.left = await mailboxes.remove_surplus(self._target, plan)
         self.result.mailboxes += len(plan.surplus) - len(self.result.left)
+        self.documents.check_complete()
         return scan.state
 
     async def _plan_mailboxes(self, scan: SourceScan) -> tuple[list[Mailbox], MailboxPlan]:

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator
+from contextlib import nullcontext
 from pathlib import Path
 
 import pytest
 
 from imap_gateway import run_single_node
 from mailraft.accounts.renaming.protocol import AccountRename
-from mailraft.client import AsyncClient, PutDocument, errors
+from mailraft.client import AsyncClient, DeleteDocument, MailboxRole, PutDocument, errors
 from mailraft.cluster.backup.create import create
 from mailraft.cluster.backup.format.store import DirectoryStore
 from mailraft.cluster.backup.node_client import BackupNodeClient
@@ -74,7 +75,7 @@ async def test_all_collections_count_until_the_upgrade_is_finalized(tmp_path: Pa
             await client.append(ANN, [b"\r\nHello."], documents=[SCRIPT])
 
 
-async def test_a_rename_has_room_for_its_journal(site: SendingSite) -> None:
+async def test_a_rename_has_capacity_for_its_journal(site: SendingSite) -> None:
     """The new account gets the documents of the application, the script and the queued mail."""
     before = await list_names(site.client, ANN)
     await AccountRename(site.client, ANN, AMY).run()
@@ -82,7 +83,7 @@ async def test_a_rename_has_room_for_its_journal(site: SendingSite) -> None:
     assert await site.count(AMY) == (1, 1)
 
 
-async def test_a_restore_has_room_for_its_markers(site: SendingSite, tmp_path: Path) -> None:
+async def test_a_restore_has_capacity_for_its_markers(site: SendingSite, tmp_path: Path) -> None:
     """A deleted account returns with all its documents."""
     before = await list_names(site.client, ANN)
     (tmp_path / "backup").mkdir()
@@ -93,6 +94,30 @@ async def test_a_restore_has_room_for_its_markers(site: SendingSite, tmp_path: P
         target = RestoreTarget(site.client, nodes)
         await restore_account(store, nodes.map.cluster_id, target, ANN, requeue=True)
     assert await list_names(site.client, ANN) >= before
+
+
+@pytest.mark.parametrize("keep_new", [False, True])
+async def test_other_collections_do_not_keep_mail_from_being_restored(
+    site: SendingSite, tmp_path: Path, keep_new: bool
+) -> None:
+    """A restore frees capacity if it may, and otherwise reports the limit after the mail is back."""
+    client = site.client
+    (tmp_path / "backup").mkdir()
+    store = DirectoryStore(tmp_path / "backup")
+    async with BackupNodeClient(await client.cluster_map(), Insecure()) as nodes:
+        await create(nodes, store)
+        await client.write_documents(ANN, [DeleteDocument(each) for each in (*NOTES, SCRIPT.name)])
+        later = [PutDocument(f"tasks/{n}/a") for n in range(limits.COLLECTIONS_PER_ACCOUNT_MAX)]
+        await client.write_documents(ANN, later)
+        [sent] = (await client.list_messages(ANN, MailboxRole.SENT)).messages
+        await client.expunge_messages(ANN, [sent.id])
+        target = RestoreTarget(client, nodes)
+        with pytest.raises(errors.LimitReachedError) if keep_new else nullcontext():
+            await restore_account(store, nodes.map.cluster_id, target, ANN, keep_new=keep_new)
+    names = await list_names(client, ANN)
+    assert SCRIPT.name in names
+    assert (names >= NOTES) != keep_new
+    assert len((await client.list_messages(ANN, MailboxRole.SENT)).messages) == 1
 
 
 async def test_an_export_tells_the_documents_apart(site: SendingSite, tmp_path: Path) -> None:
@@ -107,7 +132,7 @@ async def test_an_export_tells_the_documents_apart(site: SendingSite, tmp_path: 
 
 @pytest.mark.slow
 async def test_the_child_of_a_split_counts_alike(tmp_path: Path) -> None:
-    """The account keeps its totals, its limit and the room for mailraft's collections."""
+    """The account keeps its totals, its limit and the capacity for mailraft's collections."""
     [account_id] = choose_names(1, range(MIDDLE, SLOTS))
     nodes = ThreeNodes(tmp_path, RaftSettings())
     try:
