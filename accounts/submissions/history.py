@@ -56,6 +56,24 @@ async def preserve_floor(client: AsyncClient, account: Account) -> None:
         await raise_floor(client, account.account_id, floor_ms)
 
 
+async def refuse_requests_of_old_cluster(
+    client: AsyncClient, account: Account, backup_ms: int
+) -> None:
+    """Raise the floor of an account that is restored from the backup of another cluster.
+
+    That cluster may have sent mail after `backup_ms`, even if the backup has no submission. A floor
+    that is later than the backup stems from an earlier step of this restore, and is kept so that a
+    repeated restore refuses no further requests.
+    """
+    if _compute_loss_time_ms(account) >= backup_ms:
+        return
+    found = await client.get_documents(
+        account.account_id, [FLOOR_DOCUMENT], consistency=Consistency.LINEARIZABLE
+    )
+    if _decode_floor(found.get(FLOOR_DOCUMENT)) < backup_ms:
+        await raise_floor(client, account.account_id, now_ms())
+
+
 def _compute_loss_time_ms(account: Account) -> int:
     """Return the time of the last cluster restore or forced recovery of an account, or 0."""
     # The epoch is the second of the restore. Later accounts with the same name inherit it.

@@ -16,6 +16,7 @@ from mailraft.accounts.copy.policy import CopyPolicy
 from mailraft.accounts.copy.quota import put_back_quota, update_account_record
 from mailraft.accounts.copy.target import read_state
 from mailraft.accounts.shares.private_mailboxes import describe_exposure
+from mailraft.accounts.submissions.history import refuse_requests_of_old_cluster
 from mailraft.client import AsyncClient, Consistency
 from mailraft.client.ids import request_ids
 from mailraft.cluster.backup.concurrency import call_store, enter_store
@@ -223,6 +224,8 @@ class AccountRestore:
             if snapshot.shard.unreadable:
                 await self._preview(source, name, live, policy, start_state)
             live, notes = await self._prepare_account(snapshot, name, live, policy)
+            if self.target.map.cluster_id != self.cluster_id:
+                await _refuse_lost_requests(client, snapshot, live)
             result = await write_account(
                 self.target,
                 source,
@@ -516,6 +519,7 @@ async def _restore_one(
     if account is None:
         has_passwords = has_saved_passwords(snapshot.shard, name)
         account = await _create(target, snapshot, name, above_earlier=True, is_marked=has_passwords)
+    await _refuse_lost_requests(target.client, snapshot, account)
     rights.add_account(snapshot, account)
     is_unfinished = UNFINISHED_ATTRIBUTE in account.attributes
     notes = await restore_logins(
@@ -536,6 +540,19 @@ async def _restore_one(
         on_mailboxes=partial(rights.add_grants, snapshot, account),
     )
     return replace(result, notes=[*result.notes, *notes])
+
+
+async def _refuse_lost_requests(
+    client: AsyncClient, snapshot: AccountSnapshot, account: account_pb2.Account
+) -> None:
+    """Keep the retry of a submission that the old cluster has accepted from being sent again."""
+    # A request ID belongs to the name under which it was used, and `$web` sends nothing.
+    if account.account_id != snapshot.account_id or account.account_id == WEB_ACCOUNT:
+        return
+    guarded = client.for_incarnation(account.account_id, account.incarnation)
+    # A cluster that cannot store documents cannot send either.
+    with suppress(errors.FeatureNotEnabledError):
+        await refuse_requests_of_old_cluster(guarded, account, snapshot.shard.clock_ms)
 
 
 def _add_to_totals(totals: ClusterRestoreResult, result: AccountRestoreResult) -> None:

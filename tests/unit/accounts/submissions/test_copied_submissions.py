@@ -109,6 +109,38 @@ async def test_the_restore_of_a_cluster(site: SendingSite, tmp_path: Path) -> No
             await new.send(account_id=AMY, request_id=request_id)
 
 
+@pytest.mark.parametrize("scope", ["cluster", "account", "mailbox"])
+async def test_an_account_that_was_created_before_its_restore(
+    site: SendingSite, tmp_path: Path, scope: str
+) -> None:
+    """The backup has no submission, and the old cluster outlives the creation of the account."""
+    (tmp_path / "backup").mkdir()
+    store = DirectoryStore(tmp_path / "backup")
+    async with BackupNodeClient(await site.client.cluster_map(), Insecure()) as nodes:
+        await create(nodes, store)
+    async with (
+        run_sending_site(tmp_path / "new") as new,
+        BackupNodeClient(await new.client.cluster_map(), Insecure()) as new_nodes,
+    ):
+        arguments = (store, nodes.map.cluster_id, RestoreTarget(new.client, new_nodes))
+        restore = {
+            "cluster": partial(restore_cluster, *arguments),
+            "account": partial(restore_account, *arguments, ANN),
+            "mailbox": partial(restore_account, *arguments, ANN, mailbox="INBOX"),
+        }[scope]
+        await new.client.create_account(ANN)
+        lost = request_ids.next()
+        await site.send(request_id=lost)
+        await restore()
+        with pytest.raises(errors.RequestIdTooOldError):
+            await new.send(request_id=lost)
+        floor = await new.client.get_documents(ANN, ["$submissions/floor"])
+        await restore()
+        assert await new.client.get_documents(ANN, ["$submissions/floor"]) == floor
+        await new.send(request_id=make_request_id(-1_000))
+        assert await new.count() == (1, 1)
+
+
 def make_request_id(age_ms: int) -> bytes:
     """Return a new request ID of a caller whose clock is behind."""
     return (now_ms() - age_ms).to_bytes(6) + request_ids.next()[6:]
