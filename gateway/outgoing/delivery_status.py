@@ -19,7 +19,7 @@ def compose_delivery_status(
 
     Raises NotSentError if an address is not valid.
     """
-    recipient = to_smtp_address(incoming.sender, "envelope sender")
+    recipient = incoming.to_reply_address()
     user = to_smtp_address(incoming.recipient, "envelope recipient")
     status = [format_field("Reporting-MTA", f"dns; {policy.hostname}"), b"\r\n"]
     if envelope_id:

@@ -96,6 +96,17 @@ class IncomingMail:
         """The primary address of the user, or the envelope recipient if that is not known."""
         return next((each for each in self.user_addresses if "@" in each), self.recipient)
 
+    @property
+    def has_unqualified_sender(self) -> bool:
+        """Whether the envelope sender lacks a domain, so that the relay would append its own."""
+        return bool(self.sender) and not MailAddress.parse(self.sender).domain
+
+    def to_reply_address(self) -> str:
+        """Return the recipient of an automatic reply. Raises NotSentError if there is none."""
+        if self.has_unqualified_sender:
+            raise NotSentError("the envelope sender has no domain")
+        return to_smtp_address(self.sender, "envelope sender")
+
     def derive_message_id(self, policy: OutgoingPolicy, *purpose: str) -> str:
         """Return a Message-ID that is the same on every gateway and in every retry."""
         text = "\0".join((fold(self.user_address), *purpose)).encode(errors="replace")

@@ -67,7 +67,8 @@ def _choose_sender(incoming: IncomingMail, policy: OutgoingPolicy, user_address:
     if not incoming.sender or policy.redirect_sender == "<>":
         return ""
     choices = {
-        "sender": incoming.sender,
+        # A bounce to a sender without a domain would reach an unrelated local user.
+        "sender": user_address if incoming.has_unqualified_sender else incoming.sender,
         "recipient": user_address,
         "orig_recipient": incoming.recipient,
     }

@@ -23,7 +23,7 @@ def compose_rejection(
     """
     if not incoming.sender:
         raise NotSentError("the envelope sender is null")
-    recipient = to_smtp_address(incoming.sender, "envelope sender")
+    recipient = incoming.to_reply_address()
     user = to_smtp_address(incoming.recipient, "envelope recipient")
     message_id = incoming.derive_message_id(policy, "reject")
     text = f"Your message to <{user}> was refused by the recipient's mail filter:\n\n"

@@ -62,7 +62,7 @@ def compose_vacation(
     addressed = _find_addressed(incoming, own)
     if addressed is None and policy.vacation_check_recipient:
         raise NotSentError("no address of the user appears among the recipients in the header")
-    recipient = to_smtp_address(incoming.sender, "envelope sender")
+    recipient = incoming.to_reply_address()
     message_id = incoming.derive_message_id(policy, "vacation")
     content = [
         format_field("From", _format_author(action, addressed or incoming.user_address)),

@@ -12,6 +12,7 @@ from itertools import pairwise
 
 import pytest
 
+from mailraft.gateway.outgoing.delivery_status import compose_delivery_status
 from mailraft.gateway.outgoing.mail import IncomingMail, NotSentError, OutgoingMail, OutgoingPolicy
 from mailraft.gateway.outgoing.redirect import compose_redirect
 from mailraft.gateway.outgoing.rejection import compose_rejection
@@ -40,6 +41,18 @@ def parse(mail: OutgoingMail) -> EmailMessage:
     message = email.message_from_bytes(mail.content, policy=email.policy.SMTPUTF8)
     assert not [defect for part in message.walk() for defect in part.defects]
     return message
+
+
+def test_nothing_returns_to_a_sender_without_a_domain() -> None:
+    """The relay would append its own domain, and reach an unrelated local user."""
+    incoming = build_incoming(sender="bob")
+    with pytest.raises(NotSentError, match="no domain"):
+        compose_vacation(AWAY, incoming, POLICY)
+    with pytest.raises(NotSentError, match="no domain"):
+        compose_rejection(Reject("No."), incoming, POLICY)
+    with pytest.raises(NotSentError, match="no domain"):
+        compose_delivery_status(incoming, POLICY, "", "")
+    assert compose_redirect(FORWARD, incoming, POLICY).sender == "alice@example.org"
 
 
 def test_vacation_reply_has_the_fields_of_rfc_5230() -> None:
