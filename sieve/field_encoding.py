@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import re
+from contextlib import suppress
 from itertools import groupby
 from typing import Final
 
+from mailraft.mime.compose.header import ComposeError
+from mailraft.mime.compose.structured import format_custom_field, is_structured
 from mailraft.mime.encoded_words import encode_all_as_words, is_plain_ascii
 
 _LINE_CHARS: Final = 76  # The limit for a line with an encoded word (RFC 2047 section 2).
@@ -24,6 +27,9 @@ def encode_field(name: str, value: str) -> list[bytes]:
     Only the words that need it are encoded, so the addresses in a field remain readable.
     """
     text = " ".join(filter(None, (line.strip(" \t") for line in _LINE_BREAK.split(value))))
+    if is_structured(name) and _needs_encoding(text):
+        with suppress(ComposeError):  # A value that breaks the syntax must not fail the script.
+            return format_custom_field(name, text).splitlines()
     lines = _fold(name, _encode_selected_words(text))
     if any(len(line) > _LINE_MAX_CHARS for line in lines):
         lines = _fold(name, encode_all_as_words(text))  # Encoded words can be split anywhere.

@@ -27,10 +27,12 @@ from mailraft.accounts.queue.entries import (
 from mailraft.accounts.submissions import batches, history, records, status
 from mailraft.accounts.submissions.access import AccountAccess, call_store
 from mailraft.accounts.submissions.attachments import collect_chunks
+from mailraft.accounts.submissions.authorship import find_authorship
 from mailraft.accounts.submissions.composing import compose
 from mailraft.accounts.submissions.copies import mark_original
 from mailraft.accounts.submissions.counting import SendingAllowance, SendingCounter
-from mailraft.accounts.submissions.drafts import check_is_draft, find_authorship
+from mailraft.accounts.submissions.draft_envelopes import restore_envelope
+from mailraft.accounts.submissions.drafts import read_draft
 from mailraft.accounts.submissions.limits import DAY_MS, USAGE_DOCUMENT
 from mailraft.accounts.submissions.local_recipients import refuse_remote_recipients
 from mailraft.accounts.submissions.preparing import PreparedMessage, prepare_message
@@ -162,7 +164,7 @@ class Submitter:
         await access.require_insert(MailboxRole.SENT)
         may_read_copy = await access.has_right(MailboxRole.SENT, "r")
         send_at_ms = request.send_time_ms if request.send_time_ms > now_ms() else 0
-        message = await self._prepare(access, request, send_at_ms)
+        message = await self._prepare(access, request, send_at_ms, scope)
         delegate = access.delegate or common_pb2.Principal()
         record = SubmissionRecord(
             submission_id=records.derive_submission_id(request.request_id),
@@ -200,7 +202,11 @@ class Submitter:
         )
 
     async def _prepare(
-        self, access: AccountAccess, request: pb.SendMessageRequest, send_at_ms: int
+        self,
+        access: AccountAccess,
+        request: pb.SendMessageRequest,
+        send_at_ms: int,
+        scope: AccountScope,
     ) -> PreparedMessage:
         """Compose or read the message of a request, with the rights of its principal."""
         date_ms = int.from_bytes(request.request_id[:6])
@@ -208,10 +214,13 @@ class Submitter:
         # With the time of the request ID, concurrent attempts produce the same bytes.
         if abs(now_ms() - date_ms) > _DATE_TOLERANCE_MS:
             date_ms = now_ms()
-        authorship = await find_authorship(access, self._resolver, request, send_at_ms or date_ms)
-        for field in ("draft_id", "replace_draft_id"):
-            if draft_id := getattr(request, field):
-                await check_is_draft(access, draft_id, field)
+        time_ms = send_at_ms or date_ms
+        authorship = await find_authorship(access, self._resolver, request, time_ms, scope)
+        if request.replace_draft_id:
+            await read_draft(access, request.replace_draft_id, "replace_draft_id")
+        if request.draft_id:
+            draft = await read_draft(access, request.draft_id, "draft_id")
+            request = await restore_envelope(access, draft, request)
         if request.HasField("fields"):
             raw = await compose(access.mail, access.account_id, request.fields, authorship)
         elif request.HasField("raw"):

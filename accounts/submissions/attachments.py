@@ -5,17 +5,19 @@ from __future__ import annotations
 import io
 import mimetypes
 import re
-from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator, Sequence
 from contextlib import aclosing
 from contextvars import ContextVar
 from dataclasses import replace
 from functools import cache
 from typing import Final
+from urllib.parse import unquote
 
 from mailraft.client import AsyncClient
 from mailraft.mime.compose.body import AttachedFile, is_utf8
 from mailraft.mime.compose.header import MESSAGE_ID, ComposeError, check_line
 from mailraft.mime.fields import parse_parameters, split_value
+from mailraft.v1.blob_pb2 import BodyPart
 from mailraft.v1.compose_pb2 import Attachment
 from mailraft.v1.display_pb2 import DisplayPart
 from mailraft.v1.error_pb2 import MessageTooLarge
@@ -26,6 +28,7 @@ _VALUE_MAX_CHARS: Final = 255
 _DEFAULT_TYPE: Final = "application/octet-stream"
 _TOKEN = r"[a-z0-9][a-z0-9!#$&^_.+-]{0,126}"  # noqa: S105 (This is the syntax of RFC 6838.)
 _MEDIA_TYPE = re.compile(rf"(?!multipart/){_TOKEN}/{_TOKEN}")
+_PARAMETER_NAME = re.compile(rf"(?!(?:name|boundary)$){_TOKEN}")
 _OFFICE: Final = "application/vnd.openxmlformats-officedocument"
 # Python's own table lacks these common types.
 _FURTHER_TYPES: Final = {
@@ -88,26 +91,60 @@ async def _load(
     }
     # The parts within an attached message are not listed, but can be downloaded.
     part = parts.get(attachment.part.part_id) or DisplayPart(part_id=attachment.part.part_id)
-    return await load_part(mail, account_id, message_id, part, earlier)
+    return await StoredParts(mail, account_id, message_id).load(part, earlier)
 
 
-async def load_part(
-    mail: AsyncClient,
-    account_id: str,
-    message_id: str,
-    part: DisplayPart,
-    earlier: Sequence[AttachedFile],
-) -> AttachedFile:
-    """Return a part of a stored message as a file, without the values that are malformed."""
-    data = await collect_chunks(mail.download_part(account_id, message_id, part.part_id), earlier)
-    has_valid_id = MESSAGE_ID.fullmatch(part.content_id)
-    return AttachedFile(
-        data,
-        part.media_type if _MEDIA_TYPE.fullmatch(part.media_type) else _DEFAULT_TYPE,
-        {"charset": part.charset[:_VALUE_MAX_CHARS]} if part.charset else {},
-        part.name[-_VALUE_MAX_CHARS:],
-        part.content_id[:_VALUE_MAX_CHARS] if has_valid_id else "",
-    )
+class StoredParts:
+    """Reads the parts of one stored message as files."""
+
+    def __init__(self, mail: AsyncClient, account_id: str, message_id: str) -> None:
+        self._mail = mail
+        self._account_id = account_id
+        self._message_id = message_id
+        self._structure: dict[str, BodyPart] | None = None
+
+    async def load(self, part: DisplayPart, earlier: Sequence[AttachedFile]) -> AttachedFile:
+        """Return a part as a file, without the values that are malformed."""
+        chunks = self._mail.download_part(self._account_id, self._message_id, part.part_id)
+        data = await collect_chunks(chunks, earlier)
+        name = part.name or _derive_name(part.location)
+        has_valid_id = MESSAGE_ID.fullmatch(part.content_id)
+        return AttachedFile(
+            data,
+            part.media_type if _MEDIA_TYPE.fullmatch(part.media_type) else _DEFAULT_TYPE,
+            await self._read_parameters(part),
+            name[-_VALUE_MAX_CHARS:],
+            part.content_id[:_VALUE_MAX_CHARS] if has_valid_id else "",
+        )
+
+    async def _read_parameters(self, part: DisplayPart) -> dict[str, str]:
+        """Return the parameters of a part's type, such as the `method` of an invitation."""
+        if self._structure is None:
+            structure = await self._mail.get_structure(self._account_id, self._message_id)
+            self._structure = {each.part_id: each for each in _iter_leaves(structure.root)}
+        parameters = {"charset": part.charset} if part.charset else {}
+        # The structure does not show the parts within opaque signed mail.
+        if part.part_id in self._structure:
+            parameters |= {e.name: e.value for e in self._structure[part.part_id].parameters}
+        return {
+            name: value[:_VALUE_MAX_CHARS]
+            for name, value in parameters.items()
+            if value and _PARAMETER_NAME.fullmatch(name)
+        }
+
+
+def _iter_leaves(part: BodyPart) -> Iterator[BodyPart]:
+    if part.type == "multipart":
+        for child in part.parts:
+            yield from _iter_leaves(child)
+    else:
+        yield part
+
+
+def _derive_name(location: str) -> str:
+    """Return the last segment of the path in a Content-Location, which serves as a file name."""
+    path = re.split(r"[?#]", location, maxsplit=1)[0]
+    return re.split(r"[/\\]", unquote(path))[-1]
 
 
 async def collect_chunks(

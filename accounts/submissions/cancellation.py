@@ -14,6 +14,7 @@ from mailraft.accounts.queue.entries import QueueEntry, build_removal
 from mailraft.accounts.submissions import status
 from mailraft.accounts.submissions.access import AccountAccess, call_store
 from mailraft.accounts.submissions.copies import find_copy, unmark_original
+from mailraft.accounts.submissions.draft_envelopes import ENVELOPE_KEYWORD, differs_from_header
 from mailraft.accounts.submissions.drafts import DRAFT_KEYWORDS
 from mailraft.accounts.submissions.records import RecipientState, SubmissionRecord, build_put
 from mailraft.client import AsyncClient, MailboxRole, errors
@@ -80,6 +81,8 @@ async def _write_with_draft(
         draft = delivery_pb2.AppendItem(
             blob_id=copy.blob_id, keywords=DRAFT_KEYWORDS, internal_time_ms=record.created_ms
         )
+        if differs_from_header(record, copy.derived.envelope):
+            draft.keywords.append(ENVELOPE_KEYWORD)
         append = delivery_pb2.AppendMessagesRequest(
             account_id=access.account_id,
             request_id=request_ids.next(),

@@ -8,17 +8,19 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import re
-from collections.abc import Collection, Sequence, Sized
+from collections.abc import Sequence, Sized
 from dataclasses import dataclass
 from typing import Final
 
 from mailraft.accounts.submissions import originals
 from mailraft.accounts.submissions.attachments import check_size, load_attachments
 from mailraft.accounts.submissions.message_bytes import join_chunks
+from mailraft.accounts.submissions.reply_recipients import NAME_MAX_CHARS, ReplyIdentity
 from mailraft.client import AsyncClient
 from mailraft.mime.compose import header
 from mailraft.mime.compose.body import AttachedFile, encode_pieces, format_body
 from mailraft.mime.compose.header import ComposeError, NamedAddress
+from mailraft.mime.compose.structured import format_custom_field
 from mailraft.mime.compose.submitted import parse_address_list
 from mailraft.v1.compose_pb2 import EmailAddress, HeaderField, MessageFields
 from mailraft.wire import errors
@@ -40,11 +42,11 @@ _RESERVED_NAME = re.compile(
 class Authorship:
     """The values of a message that do not come from its fields.
 
-    `address` is the default of From. A reply to all leaves out `own_addresses`.
+    `address` is the default of From. Only a reply uses `identity`.
     """
 
     address: str
-    own_addresses: Collection[str]
+    identity: ReplyIdentity
     request_id: bytes
     time_s: float
 
@@ -94,8 +96,8 @@ async def _compose(
     files = await load_attachments(mail, account_id, fields.attachments)
     outline = await asyncio.to_thread(_build_outline, fields, files)
     if fields.HasField("reply"):
-        own_addresses = [author.address, authorship.address, *authorship.own_addresses]
-        await originals.add_reply(mail, account_id, fields.reply, outline, own_addresses)
+        identity = authorship.identity.with_addresses(author.address, authorship.address)
+        await originals.add_reply(mail, account_id, fields.reply, outline, identity)
     elif fields.HasField("forward"):
         await originals.add_forward(mail, account_id, fields.forward, outline)
     message_id = make_message_id(account_id, authorship.request_id, author.address)
@@ -134,7 +136,7 @@ def _build_outline(fields: MessageFields, files: list[AttachedFile]) -> original
         ]
     for index, each in enumerate(fields.headers):
         _check_header(f"headers[{index}]", each, has_original=fields.HasField("original"))
-        outline.other_fields.append(header.format_text_field(each.name, each.value))
+        outline.other_fields.append(_format_header(f"headers[{index}]", each))
     return outline
 
 
@@ -145,7 +147,7 @@ def _parse_address(field: str, given: EmailAddress) -> NamedAddress:
     if len(parsed) != 1:
         raise ComposeError(email_field, f"must be one address, but is {given.email[:100]!r}")
     name = given.name or parsed[0].name
-    header.check_line(f"{field}.name", name, originals.NAME_MAX_CHARS)
+    header.check_line(f"{field}.name", name, NAME_MAX_CHARS)
     try:
         address = MailAddress.parse(parsed[0].address).with_ascii_domain().to_quoted()
     except ValueError as error:
@@ -165,6 +167,13 @@ def _check_header(field: str, given: HeaderField, *, has_original: bool) -> None
         problem = f"must not be {given.name}, which the server writes; send raw bytes to set it"
         raise ComposeError(f"{field}.name", problem)
     header.check_line(f"{field}.value", given.value, _VALUE_MAX_CHARS)
+
+
+def _format_header(field: str, given: HeaderField) -> bytes:
+    try:
+        return format_custom_field(given.name, given.value)
+    except ComposeError as error:
+        raise ComposeError(f"{field}.value", error.problem) from None
 
 
 def _format_message(first_fields: Sequence[bytes], outline: originals.MessageOutline) -> bytes:

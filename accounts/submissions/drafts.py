@@ -5,30 +5,31 @@ The bytes of a draft depend only on its request, so the shard recognizes a retry
 
 from __future__ import annotations
 
-import asyncio
 from contextlib import suppress
-from itertools import compress
 from typing import Final
 
-from mailraft.accounts.addresses.directory import UnusableNameError
 from mailraft.accounts.addresses.resolver import AddressResolver
 from mailraft.accounts.submissions.access import AccountAccess
-from mailraft.accounts.submissions.composing import Authorship, compose, make_message_id
+from mailraft.accounts.submissions.authorship import find_authorship
+from mailraft.accounts.submissions.composing import compose, make_message_id
 from mailraft.accounts.submissions.copies import find_copy
 from mailraft.accounts.submissions.history import check_request_time
 from mailraft.accounts.submissions.message_bytes import MessageBytes
-from mailraft.accounts.submissions.senders import SenderRules
 from mailraft.client import AsyncClient, Consistency, MailboxRole, MessageView, errors
 from mailraft.v1 import change_pb2, delivery_pb2
 from mailraft.v1 import submission_pb2 as pb
-from mailraft.v1.compose_pb2 import Reply
+from mailraft.v1.message_pb2 import Message
 from mailraft.wire.request_ids import check_request_id
+from mailraft.wire.server.account_scope import ALL, AccountScope
 
 DRAFT_KEYWORDS: Final = ("$draft", "$seen")
 
 
 async def save_draft(
-    client: AsyncClient, resolver: AddressResolver, request: pb.SaveDraftRequest
+    client: AsyncClient,
+    resolver: AddressResolver,
+    request: pb.SaveDraftRequest,
+    scope: AccountScope = ALL,
 ) -> pb.SaveDraftResponse:
     """Store a draft, and expunge the draft that it replaces in the same step."""
     check_request_id(request.request_id)
@@ -39,9 +40,9 @@ async def save_draft(
     check_request_time(time_ms)
     if request.replace_draft_id:
         with suppress(errors.MessageNotFoundError):  # The append fails too, unless it is a retry.
-            await check_is_draft(access, request.replace_draft_id, "replace_draft_id")
+            await read_draft(access, request.replace_draft_id, "replace_draft_id")
     try:
-        authorship = await find_authorship(access, resolver, request, time_ms)
+        authorship = await find_authorship(access, resolver, request, time_ms, scope)
         raw = await compose(access.mail, access.account_id, request.fields, authorship)
     except errors.NotFoundError:
         # A retry cannot read the attachments of the draft that its first attempt has replaced.
@@ -75,52 +76,15 @@ async def save_draft(
     )
 
 
-async def check_is_draft(access: AccountAccess, message_id: str, field: str) -> None:
-    """Raise BadFieldError unless a message is a draft, so that a wrong ID destroys no mail."""
+async def read_draft(access: AccountAccess, message_id: str, field: str) -> Message:
+    """Return a draft. Raises BadFieldError for other mail, so that a wrong ID destroys none."""
     message = await access.mail.get_message(
-        access.account_id, message_id, consistency=Consistency.LEASE
+        access.account_id, message_id, view=MessageView.ENVELOPE, consistency=Consistency.LEASE
     )
     if "$draft" in message.keywords:
-        return
+        return message
     drafts_id = await access.find_mailbox_id(MailboxRole.DRAFTS)
     if not any(each.mailbox_id == drafts_id for each in message.memberships):
         problem = "must name a message that has the keyword $draft or is in Drafts"
         raise errors.BadFieldError(fields={field: problem})
-
-
-async def find_authorship(
-    access: AccountAccess,
-    resolver: AddressResolver,
-    request: pb.SaveDraftRequest | pb.SendMessageRequest,
-    time_ms: int,
-) -> Authorship:
-    """Return the values that the server adds to the message of a request."""
-    address = await SenderRules(access.store, resolver).find_own_address(access.account_id)
-    own_addresses = []
-    if request.fields.HasField("reply"):
-        own_addresses = await _list_own_addresses(access, resolver, request.fields.reply)
-    return Authorship(address, own_addresses, request.request_id, time_ms / 1000)
-
-
-async def _list_own_addresses(
-    access: AccountAccess, resolver: AddressResolver, reply: Reply
-) -> list[str]:
-    """Return the addresses in an original that belong to this account alone."""
-    original = await access.mail.get_message(
-        access.account_id,
-        reply.message_id,
-        view=MessageView.ENVELOPE,
-        consistency=Consistency.LEASE,
-    )
-    envelope = original.derived.envelope
-    named = list(envelope.from_addrs)
-    if reply.to_all:
-        named += [*envelope.to_addrs, *envelope.cc_addrs]
-    addresses = [f"{each.mailbox}@{each.host}" for each in named if each.host]
-
-    async def is_own(address: str) -> bool:
-        with suppress(UnusableNameError, errors.AccountNotAllowedError):
-            return await resolver.find_login_account(address) == access.account_id
-        return False
-
-    return list(compress(addresses, await asyncio.gather(*map(is_own, addresses))))
+    return message

@@ -5,27 +5,27 @@ from __future__ import annotations
 import asyncio
 import html
 import re
-from collections.abc import Collection, Iterable
+from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
 from typing import Final
-from urllib.parse import unquote
 
-from mailraft.accounts.submissions.attachments import collect_chunks, load_part
+from mailraft.accounts.submissions import reply_recipients
+from mailraft.accounts.submissions.attachments import StoredParts, collect_chunks
+from mailraft.accounts.submissions.reply_recipients import ReplyIdentity
 from mailraft.client import AsyncClient, MessageView
-from mailraft.mime.addresses import ADDRESSES_MAX
 from mailraft.mime.compose import header
 from mailraft.mime.compose.body import AttachedFile
-from mailraft.mime.compose.header import ComposeError, NamedAddress
+from mailraft.mime.compose.header import NamedAddress
+from mailraft.mime.compose.resources import HtmlReferences
 from mailraft.mime.compose.submitted import remove_bcc
+from mailraft.mime.fields import HEADER_MAX_BYTES
 from mailraft.mime.html_lines import convert_to_lines
 from mailraft.v1.compose_pb2 import Forward, Reply
 from mailraft.v1.display_pb2 import DisplayPart, GetDisplayMessageResponse
-from mailraft.v1.message_pb2 import Address, Derived, Envelope
-from mailraft.wire.addresses import MailAddress, fold
+from mailraft.v1.message_pb2 import Derived, Envelope
 from mailraft.wire.derived_text import get_header_values
 
 SUBJECT_MAX_CHARS: Final = 2_000
-NAME_MAX_CHARS: Final = 150  # Even at four bytes each, these fit into one line.
 # Outlook translates the prefixes. "VS:" is omitted, because its meaning depends on the language.
 _PREFIX_SPELLINGS: Final = {
     "Re:": re.compile(
@@ -33,7 +33,6 @@ _PREFIX_SPELLINGS: Final = {
     ),
     "Fwd:": re.compile(r"(?:fwd?|wg|tr|rv|enc|转发)\s?[:\uff1a]", re.IGNORECASE),
 }
-_CID_URL = re.compile(r"""cid:([^\s"'<>)]+)""", re.IGNORECASE)
 
 
 @dataclass(slots=True)
@@ -53,7 +52,7 @@ async def add_reply(
     account_id: str,
     reply: Reply,
     outline: MessageOutline,
-    own_addresses: Collection[str],
+    identity: ReplyIdentity,
 ) -> None:
     """Add the recipients, the subject, the references and the quotation of a reply."""
     if reply.quote:
@@ -63,11 +62,16 @@ async def add_reply(
     else:
         original = await mail.get_message(account_id, reply.message_id, view=MessageView.ENVELOPE)
     envelope = original.derived.envelope
-    longest_count = max(len(envelope.to_addrs), len(envelope.cc_addrs))
-    if reply.to_all and original.derived.truncated and longest_count >= ADDRESSES_MAX:
-        problem = f"cannot copy more than {ADDRESSES_MAX} recipients of a field; list them in cc"
-        raise ComposeError("reply.to_all", problem)
-    _add_recipients(outline, envelope, set(map(fold, own_addresses)), to_all=reply.to_all)
+    if original.derived.truncated:
+        # The flag does not tell which field was cut.
+        names = [] if outline.addresses["To"] else ["from", "reply-to"]
+        if reply.to_all:
+            names += ["to", "cc"]
+        elif names and reply_recipients.is_follow_up(envelope, identity):
+            names = ["to"]
+        raw = await mail.fetch_body(account_id, reply.message_id, length=HEADER_MAX_BYTES)
+        await asyncio.to_thread(reply_recipients.check_not_truncated, envelope, raw, names)
+    _add_recipients(outline, envelope, identity, to_all=reply.to_all)
     if header.MESSAGE_ID.fullmatch(envelope.message_id):
         outline.other_fields.append(header.format_field("In-Reply-To", f"<{envelope.message_id}>"))
     _link_to_original(outline, original.derived, "Re:")
@@ -83,45 +87,14 @@ def _link_to_original(outline: MessageOutline, original: Derived, prefix: str) -
 
 
 def _add_recipients(
-    outline: MessageOutline, original: Envelope, own: set[str], *, to_all: bool
+    outline: MessageOutline, original: Envelope, identity: ReplyIdentity, *, to_all: bool
 ) -> None:
-    if not outline.addresses["To"]:
-        # A contact form writes from the account's address, and names its user in Reply-To.
-        targets = _convert_addresses(original.reply_to_addrs or original.from_addrs)
-        if _is_own_mail(original, own) and original.to_addrs:
-            targets = _convert_addresses(original.to_addrs)
-        outline.addresses["To"] = targets
-    if not to_all:
-        return
-    seen = own | {
-        fold(each.address) for name in ("To", "Cc", "Bcc") for each in outline.addresses[name]
-    }
-    for each in _convert_addresses([*original.to_addrs, *original.cc_addrs]):
-        if fold(each.address) not in seen:
-            seen.add(fold(each.address))
-            outline.addresses["Cc"].append(each)
-
-
-def _is_own_mail(original: Envelope, own: set[str]) -> bool:
-    """Return whether the account wrote a message to somebody else."""
-    authors = {fold(f"{each.mailbox}@{each.host}".rstrip("@")) for each in original.from_addrs}
-    recipients = {fold(f"{each.mailbox}@{each.host}".rstrip("@")) for each in original.to_addrs}
-    return not authors.isdisjoint(own) and not recipients <= own
-
-
-def _convert_addresses(addresses: Iterable[Address]) -> list[NamedAddress]:
-    converted = []
-    for each in addresses:
-        if not each.host and not each.without_host:  # This starts or ends a group.
-            continue
-        address = MailAddress(each.mailbox, each.host)
-        try:
-            quoted = address.with_ascii_domain().to_quoted()
-        except ValueError as error:
-            problem = f"cannot go to {address.to_unquoted()!r}, because {error}; set `to` instead"
-            raise ComposeError("reply", problem) from None
-        converted.append(NamedAddress(each.name[:NAME_MAX_CHARS], quoted))
-    return converted
+    addresses = outline.addresses
+    if not addresses["To"]:
+        addresses["To"] = reply_recipients.choose_to(original, identity)
+    if to_all:
+        present = [*addresses["To"], *addresses["Cc"], *addresses["Bcc"]]
+        addresses["Cc"] += reply_recipients.choose_cc(original, identity, present)
 
 
 def _add_quotation(outline: MessageOutline, shown: GetDisplayMessageResponse) -> None:
@@ -152,14 +125,24 @@ async def add_forward(
         outline.files.append(AttachedFile(raw, "message/rfc822", name="Forwarded message.eml"))
         return
     await asyncio.to_thread(_add_forwarded_text, outline, shown)
-    used_ids = {unquote(url) for each in shown.html_body for url in _CID_URL.findall(each.text)}
+    references = await asyncio.to_thread(_find_references, shown.html_body)
     media = [each for each in body_parts if not each.media_type.startswith("text/")]
     parts = {each.part_id: each for each in (*media, *shown.attachments)}
+    stored = StoredParts(mail, account_id, forward.message_id)
     for part in parts.values():
-        file = await load_part(mail, account_id, forward.message_id, part, outline.files)
-        if file.content_id not in used_ids:  # A mail client would hide an unused inline file.
-            file = replace(file, content_id="")
-        outline.files.append(file)
+        file = await stored.load(part, outline.files)
+        # A mail client would hide an inline file that the HTML does not use.
+        content_id = file.content_id if references.has_content_id(file.content_id) else ""
+        location = references.find_url(part.location)
+        outline.files.append(replace(file, content_id=content_id, location=location))
+
+
+def _find_references(html_body: Iterable[DisplayPart]) -> HtmlReferences:
+    references = HtmlReferences()
+    for part in html_body:
+        if part.media_type == "text/html":
+            references.add_document(part.text, part.location)
+    return references
 
 
 def _add_forwarded_text(outline: MessageOutline, shown: GetDisplayMessageResponse) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from dataclasses import dataclass
+from itertools import pairwise
 from typing import Final
 
 from mailraft.accounts.submissions.attachments import check_size
@@ -170,6 +171,7 @@ def _derive_envelope(header: bytes, request: SendMessageRequest) -> tuple[str, t
     elif resent:
         recipients = _list_addresses(resent, [f"resent-{each}" for each in _RECIPIENT_FIELDS])
     else:
+        _check_reply_recipients(header, request)
         recipients = _list_addresses(header, _RECIPIENT_FIELDS)
     domain = MailAddress.parse(sender).domain
     if not domain:
@@ -182,6 +184,20 @@ def _derive_envelope(header: bytes, request: SendMessageRequest) -> tuple[str, t
         problem = f"must have 1 to {RECIPIENTS_MAX} recipients, but has {len(recipients)}"
         raise ComposeError("the message", problem)
     return sender, recipients
+
+
+def _check_reply_recipients(header: bytes, request: SendMessageRequest) -> None:
+    """Refuse a reply that would miss the author of its original, or reach an unrelated user."""
+    if request.fields.HasField("reply") and not submitted.list_values(header, "to"):
+        raise ComposeError("to", "must be set, because the original has no address to reply to")
+    if request.HasField("fields") or not submitted.list_values(header, "in-reply-to"):
+        return
+    # A program that copies `Smith, John <john@example.net>` from the original yields such a pair.
+    for name in _RECIPIENT_FIELDS:
+        for first, second in pairwise(submitted.list_addresses(header, name)):
+            if second.name and not first.name and not MailAddress.parse(first.address).domain:
+                problem = f"has {first.address[:100]!r}, which needs a domain or is part of a name"
+                raise ComposeError(f"the field {name.title()}", problem)
 
 
 def _get_newest_resent_block(header: bytes) -> bytes:

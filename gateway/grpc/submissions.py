@@ -43,7 +43,7 @@ class SubmissionServicer:
         """Compose and store a draft."""
         _check_permissions(request, call)
         async with self._limit_memory(request):
-            return await drafts.save_draft(self._client, self._resolver, request)
+            return await drafts.save_draft(self._client, self._resolver, request, call.scope)
 
     async def GetSubmission(
         self, request: pb.GetSubmissionRequest, _call: GatewayCall

@@ -18,13 +18,19 @@ _STEP_BYTES = 256 * 1024
 
 @dataclass(frozen=True, slots=True)
 class AttachedFile:
-    """A file to attach. With a `content_id`, it is a resource of the message's HTML."""
+    """A file to attach. The message's HTML can refer to it by `content_id` or `location`."""
 
     data: bytes
     media_type: str
     parameters: Mapping[str, str] = field(default_factory=dict)
     name: str = ""
     content_id: str = ""
+    location: str = ""
+
+    @property
+    def is_resource(self) -> bool:
+        """Whether the file belongs to the HTML (RFC 2557)."""
+        return bool(self.content_id or self.location)
 
 
 @dataclass(frozen=True, slots=True)
@@ -128,9 +134,9 @@ def format_body(text: str, html: str, files: Sequence[AttachedFile]) -> list[Pie
         alternatives.append([format_text_part("text/plain; charset=utf-8", text.encode())])
     if html:
         related: list[list[Piece]] = [[format_text_part("text/html; charset=utf-8", html.encode())]]
-        related += [_format_file(each, "inline") for each in files if each.content_id]
+        related += [_format_file(each, "inline") for each in files if each.is_resource]
         alternatives.append(_combine("related", related, type="text/html"))
-        files = [each for each in files if not each.content_id]
+        files = [each for each in files if not each.is_resource]
     mixed = [_combine("alternative", alternatives)]
     mixed += [_format_file(each, "attachment") for each in files]
     return _combine("mixed", mixed)
@@ -188,6 +194,8 @@ def _format_file(file: AttachedFile, disposition: str) -> list[Piece]:
     ]
     if file.content_id:
         pieces.append(format_field("Content-ID", f"<{file.content_id}>"))
+    if file.location:
+        pieces.append(format_field("Content-Location", file.location))
     return [*pieces, b"\r\n", body]
 
 

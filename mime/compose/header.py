@@ -8,7 +8,7 @@ decodes encoded words in its input, and its output differs between versions of P
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from datetime import UTC, datetime
 from email.charset import Charset
 from email.utils import format_datetime
@@ -23,6 +23,8 @@ REFERENCES_MAX: Final = 20
 MESSAGE_ID: Final = re.compile(r"[!-;=?-~]+")
 
 _CONTROL = re.compile(r"[\x00-\x1f\x7f-\x9f\u2028\u2029\ud800-\udfff]+")
+_WORD_MAX_CHARS: Final = 75  # This limits an encoded word (RFC 2047 section 2).
+_PIECE_MAX_BYTES: Final = 39  # Their encoded word fits into the first line of an address field.
 _SECTION_CHARS: Final = 48  # A longer parameter value is continued (RFC 2231 section 3).
 
 
@@ -81,12 +83,13 @@ def format_text_field(name: str, text: str) -> bytes:
     """Return an unstructured field, such as Subject, that a reader decodes to `text`."""
     text = remove_controls(text)
     plain = format_field(name, text)
-    if _needs_encoding(text) or has_long_line(plain):
+    if needs_encoding(text) or has_long_line(plain):
         return format_field(name, encode_all_as_words(text))
     return plain
 
 
-def _needs_encoding(text: str) -> bool:
+def needs_encoding(text: str) -> bool:
+    """Return whether a text cannot stand for itself in a field."""
     # A reader would decode text that resembles an encoded word, and could obtain a line break.
     return not is_plain_ascii(text) or "=?" in text
 
@@ -101,11 +104,23 @@ def format_address(named: NamedAddress) -> str:
 
 def format_phrase(name: str) -> str:
     """Return the name of a person or a group, which must have no control characters."""
-    if _needs_encoding(name):
-        # This is one word even beyond the 75 characters of RFC 2047. Parsers accept that, whereas
-        # Python's puts a space between adjacent encoded words of a name.
-        return Charset("utf-8").header_encode(name)
-    return _quote_string(name)
+    if not needs_encoding(name):
+        return _quote_string(name)
+    encode = Charset("utf-8").header_encode
+    # Python's parser shows a space between the encoded words of a name, so one word is preferred.
+    if len(word := encode(name)) <= _WORD_MAX_CHARS:
+        return word
+    return " ".join(map(encode, _split_name(name)))
+
+
+def _split_name(name: str) -> Iterator[str]:
+    """Yield the pieces of a name that each fit into an encoded word, and end at a space if any."""
+    while name:
+        piece = name[:_PIECE_MAX_BYTES].encode()[:_PIECE_MAX_BYTES].decode(errors="ignore")
+        if piece != name and " " in piece:
+            piece = piece[: piece.rindex(" ") + 1]
+        yield piece
+        name = name[len(piece) :]
 
 
 def _quote_string(text: str) -> str:
@@ -134,7 +149,7 @@ def format_mime_field(name: str, value: str, parameters: Mapping[str, str]) -> b
 
 
 def _format_parameter(key: str, text: str) -> list[str]:
-    if not _needs_encoding(text):
+    if not needs_encoding(text):
         return [f"{key}={_quote_string(text)}"]
     if key == "name":
         # Readers without RFC 2231 expect encoded words here. All others prefer `filename`.

@@ -125,12 +125,13 @@ async def _predict_submission(
 ) -> pb.Submission:
     from mailraft.accounts.addresses.resolver import AddressResolver
     from mailraft.accounts.submissions import composing, preparing, records, senders, status
+    from mailraft.accounts.submissions.reply_recipients import ReplyIdentity
 
     account = await session.client.get_account(request.account_id)
     table = (await load_admin_context(session)).domain_table
     rules = senders.SenderRules(session.client, AddressResolver(session.client, table))
     address = await rules.find_own_address(account.account_id)
-    authorship = composing.Authorship(address, (), request_ids.next(), time.time())
+    authorship = composing.Authorship(address, ReplyIdentity(), request_ids.next(), time.time())
     message = preparing.prepare_message(request.raw, request, authorship, is_redated=False)
     record = records.SubmissionRecord(
         submission_id="",

@@ -10,6 +10,7 @@ from typing import Final
 from mailraft.gateway.jmap.core.values import JsonMembers
 from mailraft.gateway.jmap.message.headers import HeaderProperty
 from mailraft.mime.compose import header
+from mailraft.mime.compose.structured import format_custom_field
 from mailraft.mime.compose.submitted import parse_address_list
 from mailraft.mime.fields import HEADER_MAX_BYTES
 
@@ -71,7 +72,10 @@ def _format_field(given: JsonMembers, name: str, wanted: HeaderProperty) -> byte
                 raise given.create_error(name, "has a NUL, or a line break that is not a fold")
             return f"{wanted.field}:{raw}\r\n".encode()
         case "Text":
-            return header.format_text_field(wanted.field, given.require(name, str))
+            try:
+                return format_custom_field(wanted.field, given.require(name, str))
+            except header.ComposeError as error:
+                raise given.create_error(name, error.problem) from None
         case "Addresses":
             value = _format_addresses(given, name)
         case "GroupedAddresses":

@@ -49,7 +49,9 @@ class MessageFields(_message.Message):
     html: _builtins.str
     @_builtins.property
     def from_address(self) -> Global___EmailAddress:
-        """The author. Its `email` defaults to the account's own address."""
+        """The author. Its `email` defaults to the account's own address, or in a reply to the alias that
+        was addressed.
+        """
 
     @_builtins.property
     def to(self) -> _containers.RepeatedCompositeFieldContainer[Global___EmailAddress]:
@@ -232,7 +234,7 @@ Global___HeaderField: _TypeAlias = HeaderField  # noqa: Y015
 @_typing.final
 class Reply(_message.Message):
     """Makes a message a reply. If `to` is empty, it goes to the Reply-To or From of the original, or to
-    its To if the account wrote the original.
+    its To if the account wrote the original to others. A word without a domain is not an address.
     """
 
     DESCRIPTOR: _descriptor.Descriptor

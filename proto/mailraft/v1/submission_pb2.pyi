@@ -50,7 +50,9 @@ class _RecipientStateEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Recipi
     a bounce changes it to FAILED.
     """
     RECIPIENT_STATE_DELIVERED: _RecipientState.ValueType  # 4
-    """The mail was delivered within this cluster, or a delivery report has confirmed its delivery."""
+    """A gateway without a relay has delivered the mail within this cluster, or a delivery report has
+    confirmed its delivery. With a relay, local recipients are RELAYED like all others.
+    """
     RECIPIENT_STATE_FAILED: _RecipientState.ValueType  # 5
     """The mail was refused, has bounced or has expired in the queue."""
     RECIPIENT_STATE_CANCELLED: _RecipientState.ValueType  # 6
@@ -72,7 +74,9 @@ RECIPIENT_STATE_RELAYED: RecipientState.ValueType  # 3
 a bounce changes it to FAILED.
 """
 RECIPIENT_STATE_DELIVERED: RecipientState.ValueType  # 4
-"""The mail was delivered within this cluster, or a delivery report has confirmed its delivery."""
+"""A gateway without a relay has delivered the mail within this cluster, or a delivery report has
+confirmed its delivery. With a relay, local recipients are RELAYED like all others.
+"""
 RECIPIENT_STATE_FAILED: RecipientState.ValueType  # 5
 """The mail was refused, has bounced or has expired in the queue."""
 RECIPIENT_STATE_CANCELLED: RecipientState.ValueType  # 6

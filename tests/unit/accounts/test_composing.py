@@ -5,6 +5,7 @@ import email
 import email.policy
 import re
 from collections.abc import AsyncIterator
+from email.header import decode_header, make_header
 from email.message import EmailMessage
 from pathlib import Path
 from typing import Any
@@ -15,12 +16,14 @@ from hypothesis import strategies as st
 
 from imap_gateway import run_single_node
 from mailraft.accounts.submissions.composing import Authorship, compose, reads_stored_mail
+from mailraft.accounts.submissions.reply_recipients import ReplyIdentity
 from mailraft.client import AsyncClient
 from mailraft.v1.compose_pb2 import MessageFields
 from mailraft.wire import errors, limits
 from mime_mail import make_file, make_multipart, make_part
 
-AUTHORSHIP = Authorship("desk@example.org", ["help@example.org"], bytes(16), 1_800_000_000)
+IDENTITY = ReplyIdentity().with_addresses("help@example.org")
+AUTHORSHIP = Authorship("desk@example.org", IDENTITY, bytes(16), 1_800_000_000)
 HEADER = (
     b"From: =?utf-8?q?J=C3=BCrgen?= <j@example.net>\r\nTo: Help@example.org, a@example.net\r\n"
     b"Cc: Team: j@example.net, b@example.net;\r\nBcc: secret@example.net\r\n"
@@ -66,6 +69,14 @@ def read_text(message: EmailMessage, subtype: str = "plain") -> str:
     return message.get_body([subtype]).get_content().replace("\r\n", "\n")
 
 
+def read_name(message: EmailMessage, field: str) -> str:
+    """Return the display name of the only address in a field."""
+    phrase = dict(message.raw_items())[field].rpartition("<")[0].strip()
+    if len(phrase.split("?=")) > 2:  # The address parser keeps the space between encoded words.
+        return str(make_header(decode_header(phrase)))
+    return message[field].addresses[0].display_name
+
+
 @settings(max_examples=60)
 @given(name=LINES, subject=LINES, file_name=LINES, text=TEXTS, data=st.binary())
 def test_values_survive(name: str, subject: str, file_name: str, text: str, data: bytes) -> None:
@@ -80,7 +91,8 @@ def test_values_survive(name: str, subject: str, file_name: str, text: str, data
         )
     )
     [address] = message["To"].addresses
-    assert (address.display_name, address.addr_spec) == (name, "a@xn--bcher-kva.example")
+    assert address.addr_spec == "a@xn--bcher-kva.example"
+    assert read_name(message, "To") == name
     assert message["Subject"] == subject
     assert read_text(message) == f"{text}\n"
     [file] = message.iter_attachments()
@@ -92,7 +104,7 @@ async def test_the_longest_values() -> None:
     files = [{"name": "😀" * 255, "data": b""}]
     message = await build(from_address={"name": "😀" * 150}, subject="x" * 2_000, attachments=files)
     assert message["Subject"] == "x" * 2_000
-    assert message["From"] == "😀" * 150 + " <desk@example.org>"
+    assert read_name(message, "From") == "😀" * 150
     assert next(message.iter_attachments()).get_filename() == "😀" * 255
 
 
@@ -144,6 +156,7 @@ async def test_no_value_adds_a_field(separator: str) -> None:
     [
         *({"headers": [{"name": name}]} for name in ("BCC", "From", "Resent-To", "Content-Type")),
         *({"to": [{"email": address}]} for address in ("", "a@x, b@x", "a b@x", "a@x..y")),
+        {"headers": [{"name": "List-Id", "value": "<büro.example.org>"}]},
         {"to": [{"email": "a@x"}] * 1_001},
         {"attachments": [{"name": "a"}]},
         {"attachments": [{"data": b"", "media_type": "multipart/mixed"}]},
@@ -215,6 +228,31 @@ async def test_forward(mail: AsyncClient, as_attachment: bool) -> None:
     assert "cid:logo" in parts["text/html"].get_content()
     assert parts["image/png"]["Content-ID"] == "<logo>"
     assert parts["application/octet-stream"].get_content() == b"\0\xff"
+
+
+async def test_a_stored_part_keeps_its_parameters(mail: AsyncClient) -> None:
+    """An invitation keeps its method (RFC 6047 section 2.4), in a forward and as an attachment."""
+    invitation = make_part("text/calendar; method=REQUEST; charset=utf-8; name=a.ics")
+    raw = make_multipart("alternative", make_part("text/plain"), invitation)
+    original = {"message_id": await store(mail, raw)}
+    attachment = {"part": {**original, "part_id": "2"}}
+    for fields in ({"forward": original}, {"attachments": [attachment]}):
+        [file] = (await build(mail, **fields)).iter_attachments()
+        expected = {"charset": "utf-8", "method": "REQUEST", "name": "a.ics"}
+        assert file["Content-Type"].params == expected
+
+
+async def test_a_forward_keeps_images_with_a_location(mail: AsyncClient) -> None:
+    """The HTML still finds its images (RFC 2557), and an unused one is a named file."""
+    markup = b'<img src="https://x/a.png?b&amp;c"><img src=img/b.png>'
+    parts = [make_part("text/html", markup, "Content-Location: https://x/page.html")]
+    paths = ("a.png?b&c", "img/b.png", "c%20d.png")
+    parts += [make_part("image/png", b"x", f"Content-Location: https://x/{each}") for each in paths]
+    forward = {"message_id": await store(mail, make_multipart("related", *parts))}
+    message = await build(mail, forward=forward)
+    images = message.get_body(["related"]).iter_attachments()
+    assert [each["Content-Location"] for each in images] == ["https://x/a.png?b&c", "img/b.png"]
+    assert [each.get_filename() for each in message.get_payload()[1:]] == ["c d.png"]
 
 
 async def test_stored_attachments(mail: AsyncClient) -> None:

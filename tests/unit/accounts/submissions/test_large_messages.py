@@ -12,10 +12,11 @@ from mailraft.accounts.submissions import acceptance
 from mailraft.accounts.submissions.composing import Authorship
 from mailraft.accounts.submissions.message_bytes import MessageBytes, join_chunks
 from mailraft.accounts.submissions.preparing import prepare_message
+from mailraft.accounts.submissions.reply_recipients import ReplyIdentity
 from mailraft.mime.compose import body
 from mailraft.v1.submission_pb2 import SendMessageRequest
 
-AUTHORSHIP = Authorship("alice@example.org", [], bytes(16), 1_800_000_000)
+AUTHORSHIP = Authorship("alice@example.org", ReplyIdentity(), bytes(16), 1_800_000_000)
 DATA = random.Random(0).randbytes(4_000_001)
 
 

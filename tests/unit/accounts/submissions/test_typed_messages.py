@@ -7,10 +7,11 @@ import pytest
 
 from mailraft.accounts.submissions.composing import Authorship
 from mailraft.accounts.submissions.preparing import PreparedMessage, prepare_message
+from mailraft.accounts.submissions.reply_recipients import ReplyIdentity
 from mailraft.v1.submission_pb2 import SendMessageRequest
 from mailraft.wire import errors
 
-AUTHORSHIP = Authorship("alice@example.org", [], bytes(16), 1_800_000_000)
+AUTHORSHIP = Authorship("alice@example.org", ReplyIdentity(), bytes(16), 1_800_000_000)
 
 
 def prepare(raw: bytes) -> PreparedMessage:
