@@ -355,7 +355,7 @@ sieve-dovecot: $(VENV) ## compare generated Sieve scripts with sieve-test (CORPU
 	@$(BIN)/python -m tests.compat.sieve.differential --corpus "$$CORPUS" --count $(SCRIPTS) --seed $(SEED0)
 
 .PHONY: thread-orders
-thread-orders: $(VENV) ## compare threads across orders of arrival, with notmuch and with a model (CORPUS=a:b)
+thread-orders: $(VENV) ## compare threads across orders of arrival and with a model, and threads and replies with notmuch (CORPUS=a:b)
 	@MAILRAFT_THREAD_CORPUS="$$CORPUS" MAILRAFT_THREAD_SEEDS=$(SEEDS) $(PYTEST) tests/compat/notmuch \
 		tests/unit/node/mailstore/test_thread_merges.py -s -rs --tb=short
 
