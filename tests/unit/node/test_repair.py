@@ -536,7 +536,8 @@ async def test_the_scrub_saves_no_map_before_its_replicas_are_durable(
         await is_applied.wait()
         added = replica_id(1, 2)
         newer = mapfile.load(first)
-        newer.shards[0].replicas.add(node_id=1, replica_id=added)
+        [own] = [each for each in newer.shards[0].replicas if each.node_id == 1]
+        own.replica_id = added
         maps._adopted_map = newer
         flip(directory / MAP_FILE, 20)
         await node._scrub.run_pass()
