@@ -39,15 +39,6 @@ _SPOOLED_MIN_BYTES: Final = 512 * 1024
 _INLINE_MAX_BYTES: Final = 64 * 1024  # A larger request is parsed in a thread.
 
 
-def _create_limit(maximum: int, noun: str, name: str = "") -> ConnectionLimit:
-    def refuse(detail: str) -> HttpProblemError:
-        if name:
-            return HttpProblemError(429, detail, "limit", limit=name)
-        return HttpProblemError(429, detail)
-
-    return ConnectionLimit(maximum, f"concurrent {noun} of this user", refuse)
-
-
 class JmapEndpoints:
     """Serves the session, the API, uploads, downloads and push streams."""
 
@@ -70,14 +61,23 @@ class JmapEndpoints:
         # A request waits for the memory of a message while it holds its own.
         self._request_buffers = BufferPool("jmap_requests", options.buffer_bytes // 2)
         self._message_buffers = BufferPool("jmap_messages", options.buffer_bytes // 2)
-        self._requests = _create_limit(
+        self._requests = self._create_limit(
             limits.CONCURRENT_REQUESTS_MAX, "requests", "maxConcurrentRequests"
         )
-        self._uploads = _create_limit(
+        self._uploads = self._create_limit(
             limits.CONCURRENT_UPLOADS_MAX, "uploads", "maxConcurrentUpload"
         )
-        self._downloads = _create_limit(limits.CONCURRENT_DOWNLOADS_MAX, "downloads")
-        self._pushes = _create_limit(limits.PUSH_STREAMS_MAX, "push streams")
+        self._downloads = self._create_limit(limits.CONCURRENT_DOWNLOADS_MAX, "downloads")
+        self._pushes = self._create_limit(limits.PUSH_STREAMS_MAX, "push streams")
+
+    def _create_limit(self, maximum: int, noun: str, name: str = "") -> ConnectionLimit:
+        def refuse(detail: str) -> HttpProblemError:
+            self._admission.queue.record_refusal(PROTOCOL)
+            if name:
+                return HttpProblemError(429, detail, "limit", limit=name)
+            return HttpProblemError(429, detail)
+
+        return ConnectionLimit(maximum, f"concurrent {noun} of this user", refuse)
 
     def get_url(self, exchange: HttpExchange) -> str:
         """Return the base URL under which the client reaches the server."""

@@ -327,9 +327,9 @@ class FairQueue:
         owner.overloaded_until_s = max(owner.overloaded_until_s, now_s + UNREAD_OVERLOADED_S)
         self._usage.record_refusal(owner.totals, "", now_s)
 
-    def record_refusal(self, caller: str) -> None:
-        """Count a call that was refused before it could join the queue."""
-        self._usage.record_refusal(self._usage.find_totals(caller), "", self._now())
+    def record_refusal(self, caller: str, account: str = "") -> None:
+        """Count a call that another limit than this queue has refused."""
+        self._usage.record_refusal(self._usage.find_totals(caller), account, self._now())
 
     def is_overloaded(self, caller: str) -> bool:
         """Return whether calls of a caller have recently been refused or missed their deadlines."""

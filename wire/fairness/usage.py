@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import asyncio
+import contextvars
 import logging
 import math
 from collections import Counter
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Final
 
@@ -79,10 +82,20 @@ class UsageLedger:
             key = totals.name, ""
         self._unreported[key] += 1
         if now_s >= self._report_s:
-            self._report_s = now_s + REPORT_INTERVAL_S
-            self._report()
+            self._report(now_s)
 
-    def _report(self) -> None:
+    def _report_due(self, due_s: float) -> None:
+        """Log the refusals at the end of a burst, which no further refusal would report."""
+        if self._unreported and due_s == self._report_s:
+            self._report(due_s)
+
+    def _report(self, now_s: float) -> None:
+        self._report_s = now_s + REPORT_INTERVAL_S
+        with suppress(RuntimeError):  # Without an event loop, the next refusal reports the rest.
+            loop = asyncio.get_running_loop()
+            # A new context keeps the timer from holding the current call.
+            context = contextvars.Context()
+            loop.call_later(REPORT_INTERVAL_S, self._report_due, self._report_s, context=context)
         [((caller, account), count)] = self._unreported.most_common(1)
         fields = {"refusals": self._unreported.total(), "caller": caller, "caller_refusals": count}
         if account and name_account is not None:

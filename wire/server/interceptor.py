@@ -213,7 +213,7 @@ class _InterceptedMethod:
                 call.code = get_status_name(error, context)
                 raise
             except Exception as error:  # noqa: BLE001 - gRPC would log the exception's text
-                await self._fail_call(call, error, context)
+                await self._fail_call(call, open_call, error, context)
             finally:
                 call.duration_s = time.monotonic() - started_s
                 self._server.end(call)
@@ -243,7 +243,7 @@ class _InterceptedMethod:
                 call.code = get_status_name(error, context)
                 raise
             except Exception as error:  # noqa: BLE001 - gRPC would log the exception's text
-                await self._fail_call(call, error, context)
+                await self._fail_call(call, open_call, error, context)
             finally:
                 call.duration_s = time.monotonic() - started_s
                 self._server.end(call)
@@ -271,10 +271,14 @@ class _InterceptedMethod:
         self._server.begin(call)
         return call
 
-    async def _fail_call(self, call: ServedCall, error: Exception, context: Any) -> NoReturn:
+    async def _fail_call(
+        self, call: ServedCall, open_call: OpenCall, error: Exception, context: Any
+    ) -> NoReturn:
         api_error = to_error(error, self._name)
         if api_error.received is not None:
             api_error = access.to_forwarding_error(api_error)
+        elif isinstance(api_error, errors.OverloadedError):
+            self._server.admission.queue.record_refusal(open_call.caller, open_call.account)
         call.code = api_error.code.name
         # The change was recorded when it was admitted, which was before the rights were checked.
         is_final = not api_error.retryable and api_error.code not in _UNCERTAIN_CODES

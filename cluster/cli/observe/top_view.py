@@ -104,9 +104,12 @@ def _summarize_load(interval: ScrapeInterval | None) -> dict[str, float] | None:
     """Return a process's call rates and latencies, or None if its metrics are unavailable."""
     if interval is None or not interval.is_complete:
         return None
+    failures_per_s = interval.rate("mailraft_rpc_errors_total")
+    # Gateways keep looking for optional records, so an idle cluster would seem to have errors.
+    not_found_per_s = interval.rate("mailraft_rpc_errors_total", code="NOT_FOUND")
     return {
         "calls_per_s": round(interval.rate("mailraft_rpc_seconds_count"), 1),
-        "errors_per_s": round(interval.rate("mailraft_rpc_errors_total"), 2),
+        "errors_per_s": round(max(0.0, failures_per_s - not_found_per_s), 2),
         "p50_ms": round(interval.quantile_s("mailraft_rpc_seconds", 0.5) * 1000, 1),
         "p99_ms": round(interval.quantile_s("mailraft_rpc_seconds", 0.99) * 1000, 1),
         "flush_p99_ms": round(interval.quantile_s("mailraft_flush_seconds", 0.99) * 1000, 1),

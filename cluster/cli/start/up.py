@@ -155,6 +155,7 @@ def up(
     if not no_web and (missing := find_missing_web_module()):
         no_web = True
         typer.echo(f"note: the web pages need {missing}: install mailraft[web]", err=True)
+    _warn_of_ignored_settings()
     with report_errors(output):
         options = LocalOptions(
             nodes=nodes,
@@ -187,6 +188,19 @@ def up(
             processes=processes,
         )
         asyncio.run(_run(folder, options, output))
+
+
+def _warn_of_ignored_settings() -> None:
+    """Name the settings in the environment, which the processes of a local cluster do not get."""
+    from mailraft.cluster.process import settings
+    from mailraft.cluster.process.preflight import CLI_VARIABLES
+    from mailraft.cluster.process.settings.loading import list_environment_names
+
+    models = (settings.NodeSettings, settings.RouterSettings, settings.GatewaySettings)
+    known = {name for model in models for name in model.model_fields}
+    for name in sorted(list_environment_names() & (known - CLI_VARIABLES)):
+        variable = f"{settings.ENV_PREFIX}{name.upper()}"
+        typer.echo(f"note: the processes of `mailraft up` do not receive {variable}", err=True)
 
 
 def _check_relay_settings(**values: str | bool | Path | None) -> dict[str, str | bool | Path]:

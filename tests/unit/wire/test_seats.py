@@ -12,7 +12,7 @@ from mailraft.client.ids import RequestIdGenerator
 from mailraft.router.server import buffered_uploads, handlers
 from mailraft.v1 import blob_pb2
 from mailraft.wire import errors, feature_levels, limits
-from mailraft.wire.fairness import fair_queue, seat_limit
+from mailraft.wire.fairness import fair_queue, seat_limit, usage
 from mailraft.wire.memory import MIB, process_budget
 from mailraft.wire.server import access, admission, call_memory, receiving
 from mailraft.wire.server.interceptor import Interceptor
@@ -171,6 +171,21 @@ async def test_an_upload_has_a_seat_only_while_the_server_works_on_a_part(server
     await context.send(blob_pb2.UploadBlobRequest(chunk={"data": b"x"}))
     assert not server.queue.count_calls()
     assert during_work == [{(SERVICE, "alice"): (1, 0)}] * 2
+
+
+async def test_a_refusal_by_a_handler_is_counted_for_its_caller(server):
+    """An account's share of the uploads is checked after the admission."""
+
+    async def refuse(requests, _context):
+        await anext(requests)
+        raise errors.OverloadedError("the account has used its share")
+
+    totals = usage.process_usage.find_totals(SERVICE)
+    refusals = totals.refusals
+    context = Context()
+    await server.upload(refuse, context)
+    assert context.status is grpc.StatusCode.RESOURCE_EXHAUSTED
+    assert totals.refusals == refusals + 1
 
 
 async def test_a_download_has_a_seat_only_while_the_server_works_on_a_part(server):

@@ -467,6 +467,15 @@ def test_a_cluster_of_another_user(monkeypatch: pytest.MonkeyPatch) -> None:
     assert result.stderr == "error: cannot use .mailraft/run.json: Permission denied (BAD_FILE)\n"
 
 
+def test_up_names_the_settings_that_it_ignores(tmp_path, monkeypatch):
+    """A user who sets a memory budget in the environment must not believe that it applies."""
+    monkeypatch.setenv("MAILRAFT_MEMORY_BUDGET_BYTES", "512MiB")
+    monkeypatch.setenv("MAILRAFT_SERVER", "127.0.0.1:1")
+    result = _run("up", "--dir", str(tmp_path / "new"), "--smtp-relay", "no port")
+    assert "do not receive MAILRAFT_MEMORY_BUDGET_BYTES" in result.stderr
+    assert "MAILRAFT_SERVER" not in result.stderr
+
+
 def test_a_requested_port_is_not_replaced(tmp_path: Path) -> None:
     """If the port given with --port is in use, `up` reports that and starts nothing."""
     with socket.create_server(("127.0.0.1", 0)) as other:

@@ -96,6 +96,17 @@ def test_callers_that_are_refused_come_first() -> None:
     assert top_view.to_json(snapshot)["callers"][0]["refusals_per_s"] == 15
 
 
+def test_missing_records_are_not_counted_as_errors() -> None:
+    """The lookups of an idle gateway end with NOT_FOUND."""
+    failed = """\
+mailraft_rpc_errors_total{code="NOT_FOUND"} 20
+mailraft_rpc_errors_total{code="UNAVAILABLE"} 6
+"""
+    load = ScrapeInterval(Scrape(1.0, parse(BEFORE)), Scrape(3.0, parse(AFTER + failed)))
+    snapshot = replace(build_snapshot(), load={"n1": load})
+    assert top_view.to_json(snapshot)["nodes"][0]["load"]["errors_per_s"] == 3
+
+
 def test_an_unreachable_node() -> None:
     """An unreachable node appears in the status line, the node table, the shards and the alarms."""
     text = render_text(build_snapshot(down=3))

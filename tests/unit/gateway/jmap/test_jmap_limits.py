@@ -14,10 +14,12 @@ from mailraft.gateway.jmap.core.errors import HttpProblemError, MethodError, Set
 from mailraft.gateway.jmap.core.pointers import apply_patch
 from mailraft.gateway.jmap.core.request import parse_request
 from mailraft.gateway.jmap.exchange import HttpExchange
+from mailraft.gateway.jmap.logins import PROTOCOL
 from mailraft.gateway.jmap.message.fields import is_address
 from mailraft.gateway.jmap.message.parsing import BodyRequest, is_message, parse_email
 from mailraft.gateway.jmap.methods.table import METHODS
 from mailraft.wire import errors
+from mailraft.wire.fairness.usage import process_usage
 from mailraft.wire.limits import CHUNK_BYTES
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
@@ -85,6 +87,8 @@ async def test_concurrent_requests_and_uploads_are_limited(user):
 
     core = (await user.read_session())["capabilities"][limits.CORE]
     upload_path = f"/jmap/upload/{user.account_id}"
+    totals = process_usage.find_totals(PROTOCOL)
+    refusals = totals.refusals
     for name, path in (
         ("maxConcurrentRequests", "/jmap/api"),
         ("maxConcurrentUpload", upload_path),
@@ -98,6 +102,7 @@ async def test_concurrent_requests_and_uploads_are_limited(user):
         release.set()
         assert refused.result()[1]["limit"] == name
         assert {status for status, _ in await asyncio.gather(*admitted)} == {200}
+    assert totals.refusals == refusals + 2
 
 
 async def test_the_numbers_of_calls_and_objects_are_limited(user):

@@ -267,6 +267,19 @@ def test_the_log_names_who_is_refused(monkeypatch, caplog):
     assert totals.refusals == 5
 
 
+def test_the_log_reports_the_end_of_a_burst(caplog):
+    """The first refusal is logged at once, and the others although no further one follows."""
+
+    async def run():
+        queue = FairQueue(now=asyncio.get_running_loop().time, usage=usage.UsageLedger())
+        for _ in range(600):
+            queue.record_refusal("busy")
+        await asyncio.sleep(10 * usage.REPORT_INTERVAL_S)
+
+    run_in_virtual_time(run())
+    assert [each.refusals for each in caplog.records] == [1, 599]
+
+
 def test_refusals_end_when_the_server_has_recovered():
     """A caller that always has some call open is not locked out by an outdated average."""
 
