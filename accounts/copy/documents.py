@@ -65,7 +65,7 @@ class DocumentWriter:
             await self._restore_queue(names, existing, dry_run=dry_run)
 
     def check_complete(self) -> None:
-        """Raise LimitReachedError if the target had no capacity for some documents of applications."""
+        """Raise LimitReachedError if some documents of applications did not fit the target."""
         if self._limit_error is not None:
             raise self._limit_error
 

@@ -100,7 +100,7 @@ async def test_a_restore_has_capacity_for_its_markers(site: SendingSite, tmp_pat
 async def test_other_collections_do_not_keep_mail_from_being_restored(
     site: SendingSite, tmp_path: Path, keep_new: bool
 ) -> None:
-    """A restore frees capacity if it may, and otherwise reports the limit after the mail is back."""
+    """A restore frees capacity if it may, and otherwise reports the limit after the mail."""
     client = site.client
     (tmp_path / "backup").mkdir()
     store = DirectoryStore(tmp_path / "backup")
