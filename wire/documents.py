@@ -371,11 +371,12 @@ def list_kinds(prefix: str, account_id: str = "") -> list[DataKind]:
 
 def get_reserved_collections(account_id: str, level: int) -> frozenset[str]:
     """Return the collections that do not count towards an account's limit at a feature level."""
-    return _collect_reserved(WEB_ACCOUNT if account_id == WEB_ACCOUNT else "", level)
+    return _collect_reserved(level, is_web_account=account_id == WEB_ACCOUNT)
 
 
 @functools.cache
-def _collect_reserved(account_id: str, level: int) -> frozenset[str]:
+def _collect_reserved(level: int, *, is_web_account: bool) -> frozenset[str]:
+    account_id = WEB_ACCOUNT if is_web_account else ""
     return frozenset(
         collection
         for kind in KINDS
