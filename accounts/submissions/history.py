@@ -65,12 +65,14 @@ async def refuse_requests_of_old_cluster(
     that is later than the backup stems from an earlier step of this restore, and is kept so that a
     repeated restore refuses no further requests.
     """
-    if _compute_loss_time_ms(account) >= backup_ms:
+    # No floor can reach the time of a clock that was far ahead, so then any floor suffices.
+    needed_ms = max(_select_latest(backup_ms), 1)
+    if _compute_loss_time_ms(account) >= needed_ms:
         return
     found = await client.get_documents(
         account.account_id, [FLOOR_DOCUMENT], consistency=Consistency.LINEARIZABLE
     )
-    if _decode_floor(found.get(FLOOR_DOCUMENT)) < backup_ms:
+    if _decode_floor(found.get(FLOOR_DOCUMENT)) < needed_ms:
         await raise_floor(client, account.account_id, now_ms())
 
 

@@ -11,6 +11,7 @@ from api_site import run_api_site
 from mailraft.accounts.queue.entries import now_ms
 from mailraft.accounts.renaming.account import rename_account
 from mailraft.accounts.renaming.protocol import AccountRename
+from mailraft.accounts.submissions.history import refuse_requests_of_old_cluster
 from mailraft.client import MailboxRole, errors
 from mailraft.client.ids import request_ids
 from mailraft.cluster.backup.create import create
@@ -139,6 +140,16 @@ async def test_an_account_that_was_created_before_its_restore(
         assert await new.client.get_documents(ANN, ["$submissions/floor"]) == floor
         await new.send(request_id=make_request_id(-1_000))
         assert await new.count() == (1, 1)
+
+
+async def test_a_backup_from_the_future_raises_the_floor_once(site: SendingSite) -> None:
+    """A wrong clock of the old cluster does not make each repeated restore refuse requests."""
+    account = await site.client.get_account(ANN)
+    await refuse_requests_of_old_cluster(site.client, account, TOMORROW_MS)
+    floor = await site.client.get_documents(ANN, ["$submissions/floor"])
+    assert floor
+    await refuse_requests_of_old_cluster(site.client, account, TOMORROW_MS)
+    assert await site.client.get_documents(ANN, ["$submissions/floor"]) == floor
 
 
 def make_request_id(age_ms: int) -> bytes:
