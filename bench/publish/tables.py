@@ -61,6 +61,12 @@ class RecordedResult:
         return "\n".join(figures.table(columns, rows))
 
     @property
+    def remark(self) -> str:
+        """A sentence on unusual conditions that was added by hand, which a new run removes."""
+        found = re.search(r"(?m)^Remark: (.+)$", self.text)
+        return found[1] if found else ""
+
+    @property
     def conditions(self) -> str:
         """A digest that comparable results share, even if their commits differ."""
         return self.find(rf"{CONDITIONS_LABEL}: (\w+)")
