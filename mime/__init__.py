@@ -50,5 +50,5 @@ Utilities:
 
 The native core (node/native/core/mime) reimplements the common cases of the envelope and preview
 code, and both must return the same results. The node stores those results, so a change to them
-requires a new PARSER_VERSION in node/services/mime/derive.py.
+usually requires a new PARSER_VERSION in node/services/mime/derive.py.
 """

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from typing import NamedTuple
 
 from mailraft.mime.parts import MimePart
@@ -59,10 +59,36 @@ def _select(
 
 def _list_children(part: MimePart) -> list[MimePart]:
     """Return the children of a multipart, with the root of a related one first (RFC 2387)."""
-    start = part.parameters.get("start", "").strip().strip("<>")
-    if part.subtype != "related" or not start:
-        return list(part.parts)
-    return sorted(part.parts, key=lambda child: child.content_id != start)
+    children = list(part.parts)
+    if part.subtype == "related" and children:
+        described = [(f"{each.type}/{each.subtype}", each.content_id) for each in children]
+        children.insert(0, children.pop(find_related_root(part.parameters, described)))
+    return children
+
+
+def find_related_root(parameters: Mapping[str, str], children: Iterable[tuple[str, str]]) -> int:
+    """Return the position of the body in a multipart/related, whose other parts are resources.
+
+    `children` has the media type and the Content-ID of each part, and is read as far as necessary.
+    """
+    start = parameters.get("start", "").strip().strip("<>")
+    media_types: list[str] = []
+    for position, (media_type, content_id) in enumerate(children):
+        is_root = content_id == start if start else not position and _can_be_root(media_type)
+        if is_root:
+            return position
+        media_types.append(media_type)
+    if not media_types or _can_be_root(media_types[0]):
+        return 0
+    # Some senders put an image first, although RFC 2387 section 3.2 then requires `start`.
+    declared = parameters.get("type", "").strip().lower()
+    if declared in media_types:
+        return media_types.index(declared)
+    return next((position for position, each in enumerate(media_types) if _can_be_root(each)), 0)
+
+
+def _can_be_root(media_type: str) -> bool:
+    return media_type in ("text/html", "text/plain") or media_type.startswith("multipart/")
 
 
 def _is_inline(part: MimePart, position: int, parent_subtype: str) -> bool:

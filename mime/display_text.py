@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Mapping
 from typing import NamedTuple
 
 from mailraft.mime import charsets
@@ -54,7 +55,14 @@ def decode_for_display(
     )
 
 
-def join_flowed_lines(text: str, *, deletes_space: bool) -> str:
+def unwrap_text(text: str, parameters: Mapping[str, str]) -> str:
+    """Return the text of a text/plain part with these parameters, without its soft line breaks."""
+    if parameters.get("format", "").lower() != "flowed":
+        return text
+    return _join_flowed_lines(text, deletes_space=parameters.get("delsp", "").lower() == "yes")
+
+
+def _join_flowed_lines(text: str, *, deletes_space: bool) -> str:
     """Return text in format=flowed with one line for each paragraph (RFC 3676 section 4)."""
     pieces = []
     open_depth = None  # This is the quote depth of a paragraph that continues.

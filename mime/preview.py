@@ -1,15 +1,26 @@
 """Builds the preview text of a message and detects whether it has attachments.
 
-Only the beginning of the first text part and the headers of the following parts are read.
+Only the beginning of the first text part and the headers of the following parts are read. That
+is much cheaper than parsing a message for display, but the same functions choose the body of
+related parts and join flowed lines.
 """
 
 from __future__ import annotations
 
 import re
+from collections.abc import Iterable
 from typing import Final, NamedTuple
 
 from mailraft.mime import charsets, html_text, signed, transfer
-from mailraft.mime.fields import find_boundary, parse_parameters, read_header, split_value
+from mailraft.mime.body_selection import find_related_root
+from mailraft.mime.display_text import unwrap_text
+from mailraft.mime.fields import (
+    decode_value,
+    find_boundary,
+    parse_parameters,
+    read_header,
+    split_value,
+)
 from mailraft.mime.multipart import split_multipart
 
 PREVIEW_MAX_CHARS: Final = 256  # RFC 8621 section 4.1.4
@@ -19,6 +30,7 @@ LEVELS_MAX: Final = 16
 
 FIELDS: Final = ("content-type", "content-transfer-encoding", "content-disposition", "content-id")
 _Fields = dict[str, list[str]]
+_Range = tuple[int, int]  # These are the offsets at which a part starts and ends.
 
 # These are the sizes of encoded text to read. The larger size is used if the text starts with
 # quotes, styles or scripts.
@@ -124,7 +136,11 @@ class _BodyScanner:
         if "content-type" in fields:
             kind, rest = split_value(fields["content-type"][0])
         if kind.startswith("multipart/") and level < LEVELS_MAX:
-            if self._visit_children(kind[10:], find_boundary(rest), start, end, level):
+            ranges: Iterable[_Range]
+            ranges = split_multipart(self.raw, find_boundary(rest), start, end, DELIMITERS_MAX)
+            if kind == "multipart/related":
+                ranges = self._put_root_first(list(ranges), rest)
+            if self._visit_children(kind[10:], ranges, level):
                 return
         elif "/" not in kind:
             kind = "text/plain"
@@ -152,12 +168,23 @@ class _BodyScanner:
             header, body = read_header(content, 0, len(content), FIELDS)
             self.visit_part(header.fields, body, len(content), "", 1)
 
-    def _visit_children(
-        self, parent_subtype: str, boundary: bytes, start: int, end: int, level: int
-    ) -> bool:
+    def _put_root_first(self, ranges: list[_Range], parameter_text: str) -> list[_Range]:
+        if ranges:
+            root = find_related_root(parse_parameters(parameter_text), map(self._identify, ranges))
+            ranges.insert(0, ranges.pop(root))
+        return ranges
+
+    def _identify(self, offsets: _Range) -> tuple[str, str]:
+        """Return the media type and the Content-ID of a part."""
+        fields = read_header(self.raw, *offsets, FIELDS)[0].fields
+        kind, _ = split_value(fields.get("content-type", [""])[0])
+        content_id = decode_value(fields.get("content-id", [""])[0]).strip("<> \t")
+        return kind if "/" in kind else "text/plain", content_id
+
+    def _visit_children(self, parent_subtype: str, ranges: Iterable[_Range], level: int) -> bool:
         """Visit the parts of a multipart body, and return whether it has any."""
         has_parts = False
-        for first, last in split_multipart(self.raw, boundary, start, end, DELIMITERS_MAX):
+        for first, last in ranges:
             has_parts = True
             if self.preview and (bare := _BARE_TEXT.match(self.raw, first, last)) is not None:
                 self.is_html |= bare[1] is not None
@@ -226,6 +253,8 @@ def _build_preview(raw: bytes, part: LeafPart, charset: str) -> str:
         )
         if is_html:
             text = _html_to_text(text)
+        elif "delsp" in part.rest.lower():  # Any other soft line break becomes a space anyway.
+            text = unwrap_text(text.replace("\r\n", "\n"), parse_parameters(part.rest))
         unquoted, enough = _strip_quotes(text)
         if enough or part.start + size >= part.end:
             break

@@ -19,7 +19,8 @@ from mailraft.wire.varints import encode_bytes_field
 
 # Raise both whenever the result of derive() changes, and change the native core to match. Stored
 # messages are parsed again once the cluster reaches that feature level, because every node then has
-# the new rules.
+# the new rules. A correction of rare previews keeps both, because finding the stored ones would
+# read all of cold storage. Replicas still agree, because the result is part of the command.
 PARSER_VERSION = 3
 PARSER_LEVEL = feature_levels.PARSER_VERSION_3
 

@@ -20,7 +20,7 @@ def _to_mime_part(part: BodyPart) -> MimePart:
         part_id=part.part_id,
         type=part.type,
         subtype=part.subtype,
-        parameters={each.name: each.value for each in part.parameters},
+        parameters=get_parameters(part),
         disposition=part.disposition,
         disposition_parameters={each.name: each.value for each in part.disposition_parameters},
         content_id=part.content_id,
@@ -55,9 +55,9 @@ def get_charset(part: BodyPart) -> str:
     return _get_parameter(part.parameters, "charset")
 
 
-def has_parameter(part: BodyPart, name: str, value: str) -> bool:
-    """Return whether the Content-Type of a part has a parameter with a value, in any case."""
-    return _get_parameter(part.parameters, name).lower() == value
+def get_parameters(part: BodyPart) -> dict[str, str]:
+    """Return the parameters of a part's Content-Type."""
+    return {each.name: each.value for each in part.parameters}
 
 
 def _get_name(part: BodyPart) -> str:

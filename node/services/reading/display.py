@@ -219,12 +219,10 @@ async def _add_to_bodies(
         is_complete=len(content) == described.size_bytes,
     )
     value = await reader.run(decode, len(content))
-    if part.subtype == "plain" and display_parts.has_parameter(part, "format", "flowed"):
-        deletes_space = display_parts.has_parameter(part, "delsp", "yes")
-        join = functools.partial(
-            display_text.join_flowed_lines, value.text, deletes_space=deletes_space
-        )
-        value = value._replace(text=await reader.run(join, len(content)))
+    if part.subtype == "plain":
+        parameters = display_parts.get_parameters(part)
+        unwrap = functools.partial(display_text.unwrap_text, value.text, parameters)
+        value = value._replace(text=await reader.run(unwrap, len(content)))
     for body in bodies:
         await reader.run(functools.partial(body.add_text, described, value), len(content))
 

@@ -64,6 +64,13 @@ inline optional<bool> bare_text_is_html(Bytes part) {
   return is_html;
 }
 
+// Returns whether the first part of a multipart/related is certainly its body.
+inline bool begins_with_root(const vector<Bytes>& parts, const Value& type) {
+  if (parts.empty() || contains(to_lower(type.parameters), "start")) return false;
+  string kind = split_value(read_header(parts.front()), CONTENT_TYPE).kind;
+  return is_in(kind, {"text/html", "text/plain"}) || Cursor{kind}.starts_with("multipart/");
+}
+
 class BodyScanner {
  public:
   string preview, charset;
@@ -76,6 +83,7 @@ class BodyScanner {
     if (Cursor kind{type.kind}; kind.skip("multipart/")) {
       require(level < LEVELS_MAX && kind.rest != "digest");
       vector<Bytes> parts = split_parts(part.body, find_boundary(type.parameters));
+      if (kind.rest == "related") require(begins_with_root(parts, type));
       return visit_parts(parts, kind.rest, level + 1);
     }
     if (!contains(type.kind, "/")) type.kind = "text/plain";
@@ -84,6 +92,7 @@ class BodyScanner {
     } else if (is_in(type.kind, {"text/plain", "text/html", "text/enriched"})) {
       seen_text_ = true;
       seen_html_ |= type.kind == "text/html";
+      require(!preview.empty() || !contains(to_lower(type.parameters), "delsp"));
       Bytes named = find_charset(type.parameters);
       if (charset.empty()) charset = named;
       if (preview.empty()) preview = build_preview(part, named, type.kind != "text/plain");

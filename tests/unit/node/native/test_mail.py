@@ -48,6 +48,7 @@ TYPES = split_bytes(
 )
 PARAMETERS = split_bytes(
     '||; charset=utf-8|;\n charset="ISO-8859-1"|; charset=us-ascii; format=flowed|; name*0=a'
+    "|; format=flowed; DelSp=yes"
     "|; charset=windows-1251|; charset=utf-16"
 )
 MULTIPARTS = split_bytes("mixed|alternative|related|signed|report|digest")

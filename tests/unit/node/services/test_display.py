@@ -248,6 +248,22 @@ async def test_the_root_of_related_parts(viewer: Viewer, start: str, body_id: st
     assert len(shown.attachments) == 1
 
 
+async def test_the_preview_has_the_displayed_text(viewer: Viewer) -> None:
+    """Both choose the same root of related parts, and remove the same soft line breaks."""
+    image = make_part("image/png")
+    other = make_part("text/plain", b"Other")
+    root = make_part("text/html", b"Hello", "Content-ID: <root>")
+    for raw in (
+        make_multipart('related; type="text/html"', image, other, root),
+        make_multipart('related; start="<root>"', other, root),
+        make_multipart("related", image, root),
+        make_part("text/plain; format=flowed; DelSp=Yes", b"Hel \r\nlo"),
+    ):
+        shown = await viewer.show(raw)
+        assert [each.text for each in shown.html_body] == ["Hello"]
+        assert shown.message.derived.preview == "Hello"
+
+
 async def test_opaque_signed_mail(viewer: Viewer) -> None:
     """The signed content is displayed and previewed, and its files can be downloaded."""
     entity = make_multipart("mixed", make_part("text/plain", b"Hello"), make_file("a.bin", b"\0\1"))
