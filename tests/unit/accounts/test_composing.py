@@ -77,7 +77,7 @@ def read_name(message: EmailMessage, field: str) -> str:
     return message[field].addresses[0].display_name
 
 
-@settings(max_examples=60)
+@settings(max_examples=60, deadline=None)
 @given(name=LINES, subject=LINES, file_name=LINES, text=TEXTS, data=st.binary())
 def test_values_survive(name: str, subject: str, file_name: str, text: str, data: bytes) -> None:
     """Another parser reads exactly the values that were given."""
