@@ -320,16 +320,22 @@ class Submitter:
         kind = SUBMIT_KIND if self._uses_relay(access) else LOCAL_SUBMIT_KIND
         ref = EntryRef(access.account_id, access.account.incarnation, kind, record.submission_id)
         changes: list[DocumentChange] = [records.build_put(record), records.build_index_put(record)]
-        changes.append(batches.build_put(record))
+        batch_put = batches.build_put(record)
+        changes.append(batch_put)
         changes += await prepare_entry(access.store, ref, record, message)
         write = partial(_write, write_changes, changes)
         try:
             response = await counter.commit(access, record, write)
         except errors.LimitReachedError as error:
             collection = error.metadata.get("collection")
-            if f"{collection}/" not in _HISTORY_PREFIXES:
+            if error.metadata.get("limit") == "collections":
+                # Until an upgrade is finalized, this further collection counts against the limit.
+                # It must not stop an account that could send with 0.7.0.
+                changes.remove(batch_put)
+            elif f"{collection}/" in _HISTORY_PREFIXES:
+                await counter.make_space(access)
+            else:
                 raise
-            await counter.make_space(access)
             response = await counter.commit(access, record, write)
         self._notify(ref, record.send_at_ms)
         return response

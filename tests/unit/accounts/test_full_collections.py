@@ -10,6 +10,7 @@ import pytest
 
 from imap_gateway import run_single_node
 from mailraft.accounts.renaming.protocol import AccountRename
+from mailraft.accounts.submissions import batches
 from mailraft.client import AsyncClient, DeleteDocument, MailboxRole, PutDocument, errors
 from mailraft.cluster.backup.create import create
 from mailraft.cluster.backup.format.store import DirectoryStore
@@ -73,6 +74,25 @@ async def test_all_collections_count_until_the_upgrade_is_finalized(tmp_path: Pa
             await client.write_documents(ANN, [SCRIPT])
         with pytest.raises(errors.LimitReachedError):
             await client.append(ANN, [b"\r\nHello."], documents=[SCRIPT])
+
+
+async def test_an_account_that_could_send_still_can_during_an_upgrade(tmp_path: Path) -> None:
+    """The index of batches is new, and is omitted while it would exceed the limit."""
+    async with (
+        run_single_node(tmp_path, feature_levels.RESERVED_COLLECTIONS - 1) as address,
+        AsyncClient(address, insecure=True) as client,
+    ):
+        site = SendingSite(client)
+        await client.create_account(ANN)
+        await site.send()
+        indexed = [each for each in await list_names(client, ANN) if batches.PREFIX in each]
+        await client.write_documents(ANN, [DeleteDocument(each) for each in indexed])
+        with pytest.raises(errors.LimitReachedError):  # noqa: PT012 - it fills the account
+            for name in sorted(NOTES):
+                await client.write_documents(ANN, [PutDocument(name)])
+        await site.send()
+        assert len(indexed) == 1
+        assert len(await site.list_ids()) == 2
 
 
 async def test_a_rename_has_capacity_for_its_journal(site: SendingSite) -> None:
