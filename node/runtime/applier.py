@@ -46,6 +46,10 @@ INLINE_MESSAGES_MAX = ENTRY_MESSAGES_MAX
 SWITCH_S, DEFAULT_SWITCH_S = 0.0005, sys.getswitchinterval()
 # Entries that no caller waits for are applied back to back for this long before RPCs can run.
 YIELD_EVERY_S = 0.001
+# On a saturated event loop, the first pause uses up a slice, so a follower would apply fewer
+# entries than it receives. Entries that are left over therefore get as much time as the loop has
+# spent on other work, without a pause and up to this limit.
+CATCH_UP_MAX_S = 0.1
 RETRY_READ_S = 0.25
 
 _Computed = asyncio.Future[tuple[ApplyResult, float]]  # The result, and the time on the thread.
@@ -74,6 +78,7 @@ class Applier:
         # entry if the worker thread has computed it.
         self._waiting: dict[Replica, tuple[deque[Entry], _Computed | None]] = {}
         self._stalled: dict[Replica, tuple[int, str]] = {}  # The entry's index, and the error.
+        self._left_over_s: float | None = None  # Entries have been waiting since this time.
         self._thread = ThreadPoolExecutor(max_workers=1, thread_name_prefix="apply")
 
     @property
@@ -97,20 +102,31 @@ class Applier:
 
     async def run(self, until_s: float) -> None:
         """Apply entries round-robin across the replicas, until none is left or `until_s` is
-        reached.
+        reached. Catching up can take longer.
         """
-        yielded_s = self._now()
+        self._catch_up()
+        yielded_s = applied_s = self._now()
         while self._waiting and self._now() < until_s:
             replica = next(iter(self._waiting))
             self._apply_next(replica)
+            applied_s = self._now()
             # A leader's callers get their responses before the next entry is applied.
             if self._waiting and (
                 replica.leadership.leading or self._now() - yielded_s >= YIELD_EVERY_S
             ):
                 await asyncio.sleep(0)
                 yielded_s = self._now()
+        self._left_over_s = applied_s if self._waiting else None
         if self._waiting:
             self._wake()
+
+    def _catch_up(self) -> None:
+        if self._left_over_s is None:
+            return
+        start_s = self._now()
+        end_s = start_s + min(start_s - self._left_over_s, CATCH_UP_MAX_S)
+        while self._waiting and self._now() < end_s:
+            self._apply_next(next(iter(self._waiting)))
 
     def close(self) -> None:
         """Stop the worker thread. Call this after the last `run` and before closing the store."""

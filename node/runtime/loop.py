@@ -18,8 +18,9 @@ One step has this sequence:
 5. Appends, and messages that depend on no pending write, are sent immediately. All other messages
    are sent when their flush finishes.
 6. The loop applies committed entries for APPLY_SLICE_S, taking one entry from each shard in
-   rotation. The remaining entries wait for the next step. The effects of a large entry are computed
-   on a worker thread, and then written on the event loop (applier.py).
+   rotation. The remaining entries wait for the next step, and get more time if the event loop is
+   busy. The effects of a large entry are computed on a worker thread, and then written on the event
+   loop (applier.py).
 
 Three kinds of event start no step of their own: the completion of a flush that only releases
 acknowledgements, the acknowledgement of an entry that is already committed, and a heartbeat or its
