@@ -12,7 +12,11 @@ from bench.compare.results import Results, TimedRun
 from bench.compare.rows import GROUPS, MAILRAFT, NO_INDEX, ON_DEMAND, PEERS, ComparisonRow, Samples
 from bench.pairing import divide, format_ratio
 
-SECTIONS = {"rotation": "compare", "standalone": "compare-standalone"}
+SECTIONS = {
+    "rotation": "compare",
+    "standalone": "compare-standalone",
+    "failovers": "compare-failovers",
+}
 NAMES = {
     "mailraft": "mailraft",
     OTHER_TREE: "the other tree",

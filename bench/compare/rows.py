@@ -205,6 +205,12 @@ STANDALONE_ROWS: Final = (
         digits=2,
         others=("direct",),
     ),
+    ComparisonRow("tls128", "deliver with TLS, 128 tasks, burst", "messages/s", others=("plain",)),
+    ComparisonRow(
+        "tls1", "deliver with TLS, one in flight, p50", "ms", digits=2, others=("plain",)
+    ),
+)
+FAILOVER_ROWS: Final = (
     ComparisonRow(
         "failover",
         "leader failover time, p95",
@@ -221,11 +227,11 @@ STANDALONE_ROWS: Final = (
         digits=2,
         share=0.95,
     ),
-    ComparisonRow("tls128", "deliver with TLS, 128 tasks, burst", "messages/s", others=("plain",)),
-    ComparisonRow(
-        "tls1", "deliver with TLS, one in flight, p50", "ms", digits=2, others=("plain",)
-    ),
 )
-ROWS: Final = (*ROTATION_ROWS, *STANDALONE_ROWS)
+ROWS: Final = (*ROTATION_ROWS, *STANDALONE_ROWS, *FAILOVER_ROWS)
 # Each group has its own file in bench/results.
-GROUPS: Final = {"rotation": ROTATION_ROWS, "standalone": STANDALONE_ROWS}
+GROUPS: Final = {
+    "rotation": ROTATION_ROWS,
+    "standalone": STANDALONE_ROWS,
+    "failovers": FAILOVER_ROWS,
+}

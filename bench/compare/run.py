@@ -36,6 +36,9 @@ from bench.pairing import parse_rounds
 # No measurement starts later than this, which bounds the duration of a run.
 START_BEFORE_S = 3_000.0
 
+# This maps the names of rows to the procedure that measures them.
+_Parts = dict[tuple[str, ...], Callable[[Path, ComparisonScale], Awaitable[SampleTable]]]
+
 
 class ComparisonRun:
     """One comparison run, which reports its results to a callback after each measurement."""
@@ -61,7 +64,11 @@ class ComparisonRun:
         for server in self._create_servers():
             self.results.peers[server.name] = await asyncio.to_thread(server.describe)
             print(self.results.peers[server.name], flush=True)
-        groups = {"rotation": self._measure_rotation, "standalone": self._measure_standalone}
+        groups = {
+            "rotation": self._measure_rotation,
+            "standalone": self._measure_standalone,
+            "failovers": self._measure_failovers,
+        }
         for group, measure in groups.items():
             await measure()
             if group in published_groups:
@@ -118,15 +125,23 @@ class ComparisonRun:
     async def _measure_standalone(self) -> None:
         """Measure the rows that start their own servers, so that no row affects another one."""
         servers = [server for server in self._create_servers() if server.name != OTHER_TREE]
-        with_etcd = any(server.name == "etcd" for server in servers)
-        parts: dict[tuple[str, ...], Callable[[Path, ComparisonScale], Awaitable[SampleTable]]] = {
-            ("failover",): partial(standalone.measure_failovers, with_etcd, freeze=False),
-            ("freeze",): partial(standalone.measure_failovers, with_etcd, freeze=True),
+        parts: _Parts = {
             ("router",): standalone.measure_router,
             ("tls128", "tls1"): standalone.measure_tls,
             ("device",): partial(standalone.measure_disk_writes, servers),
             ("size", "restart"): standalone.measure_storage,
         }
+        await self._measure_parts(parts)
+
+    async def _measure_failovers(self) -> None:
+        with_etcd = any(server.name == "etcd" for server in self._create_servers())
+        parts: _Parts = {
+            ("failover",): partial(standalone.measure_failovers, with_etcd, freeze=False),
+            ("freeze",): partial(standalone.measure_failovers, with_etcd, freeze=True),
+        }
+        await self._measure_parts(parts)
+
+    async def _measure_parts(self, parts: _Parts) -> None:
         for names, measure in parts.items():
             if any(row.name in names for row in self._rows):
                 directory = make_directory(self._directory / names[0])

@@ -29,8 +29,9 @@ PUBLISHED = {
     "imap": PublishedBenchmark("imap --rounds 4", 5, ("dovecot", "pop3", "mbsync", "corpus")),
     "cold": PublishedBenchmark("cold --megabytes 1000", 6, ("seaweedfs", "corpus"), disk_gib=10),
     "compare-standalone": PublishedBenchmark(
-        "compare --rows standalone --messages 100000", 11, _STORES
+        "compare --rows standalone --messages 100000", 8, _STORES
     ),
+    "compare-failovers": PublishedBenchmark("compare --rows failovers", 7, ("etcd", "corpus")),
     "compare": PublishedBenchmark("compare --rows rotation --rounds 4 --slice 0.5", 9, _STORES),
     "query": PublishedBenchmark("query", 8),
     "jmap": PublishedBenchmark("jmap", 5, ("cyrus",)),

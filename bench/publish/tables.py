@@ -42,10 +42,6 @@ class RecordedResult:
                 return cells[headings.index(column) if isinstance(column, str) else column]
         raise ValueError(f"the result of {self.name} has no row {row!r}")
 
-    def has(self, row: str, table: int = 0) -> bool:
-        """Return whether a row was recorded, which is not so in a result that predates it."""
-        return any(cells[0] == row for cells in self.tables[table][1:])
-
     def select(self, *rows: str, table: int = 0) -> str:
         """Format the given rows of a table, or all of them."""
         headings, *chosen = self.tables[table]

@@ -173,7 +173,7 @@ def test_the_other_tree_is_not_published() -> None:
 @pytest.mark.parametrize(
     ("options", "servers", "groups"),
     [
-        ("", 5, ["rotation", "standalone"]),
+        ("", 5, ["rotation", "standalone", "failovers"]),
         ("--rows rotation --rounds 2", 5, ["rotation"]),
         ("--rows rotation,router --against tree --only all", 6, ["rotation"]),
         ("--against tree", 2, []),

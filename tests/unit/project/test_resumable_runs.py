@@ -12,7 +12,7 @@ from bench.publish.catalog import PUBLISHED
 ROOT, RESULTS = figures.ROOT, figures.RESULTS
 # This stands in for every benchmark. It writes its result even if it then fails.
 BENCHMARK = """
-name=$1; [ "$3" != standalone ] || name=compare-standalone
+name=$1; case $3 in standalone|failovers) name=compare-$3;; esac
 echo $name >> build/runs
 echo "new, mailraft $(git rev-parse HEAD)." > "$BENCH_RESULTS_DIR/$name.md"
 [ ! -e build/edit ] || echo edit >> setup.py
