@@ -163,13 +163,15 @@ class AccountAccess:
 
     def describe_repetition(self, asked: common_pb2.WriteOptions) -> common_pb2.Served:
         """Return how a write was served that an earlier call has committed."""
-        is_met = asked.ack in (common_pb2.ACK_LEVEL_ACCEPTED, common_pb2.ACK_LEVEL_QUORUM)
+        # A cluster whose default was never changed has none in its map.
+        ack = asked.ack or common_pb2.ACK_LEVEL_QUORUM
+        is_met = ack in (common_pb2.ACK_LEVEL_ACCEPTED, common_pb2.ACK_LEVEL_QUORUM)
         served = common_pb2.Served()
         served.CopyFrom(self.served)
         served.ClearField("consistency_asked")
         served.ClearField("consistency_met")
         served.committed = True
-        served.ack_asked = asked.ack
+        served.ack_asked = ack
         served.ack_met = common_pb2.ACK_LEVEL_QUORUM
         served.level_met = common_pb2.LEVEL_MET_YES if is_met else common_pb2.LEVEL_MET_UNKNOWN
         return served

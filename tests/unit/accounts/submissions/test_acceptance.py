@@ -20,7 +20,7 @@ from mailraft.mime.compose.header import format_date
 from mailraft.node.engine.admission import adds_data
 from mailraft.node.mailstore import rules
 from mailraft.v1.cluster_pb2 import LevelPolicy
-from mailraft.v1.common_pb2 import WriteOptions
+from mailraft.v1.common_pb2 import ACK_LEVEL_QUORUM, LEVEL_MET_YES, WriteOptions
 from mailraft.v1.document_pb2 import Document
 from sending_site import ANN, FIELDS, RAW, TOMORROW_MS, SendingSite, build_request, list_states
 
@@ -303,3 +303,11 @@ async def test_a_burst_is_served_in_order(
     gateway = site.make_gateway()
     await asyncio.gather(*(gateway.send(build_request()) for _ in range(3)))
     assert stored_counts == [0, 1, 2]
+
+
+async def test_a_repeated_send_meets_the_default_level(site: SendingSite) -> None:
+    """The Python clients would raise LevelNotMetError for LEVEL_MET_UNKNOWN."""
+    request = build_request()
+    await site.make_gateway().send(request)
+    served = (await site.make_gateway().send(request)).served
+    assert (served.ack_asked, served.level_met) == (ACK_LEVEL_QUORUM, LEVEL_MET_YES)
