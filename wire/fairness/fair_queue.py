@@ -53,6 +53,9 @@ MISSES_MIN: Final = 8
 OVERLOADED_WAIT_FRACTION: Final = 0.4
 OVERLOADED_END_FRACTION: Final = 0.75
 OVERLOADED_S: Final = 5.0
+# Once calls wait for this fraction of their time, a further one that would wait in vain is refused
+# at once. Until then, the rate of the queue says too little, as in a burst or a failover.
+STANDING_WAIT_FRACTION: Final = 0.2
 # An unread refusal prolongs the overload only by this time, so a later burst is served again.
 UNREAD_OVERLOADED_S: Final = 0.25
 
@@ -126,11 +129,20 @@ class _Bulkhead:
 class _Backlog:
     """The waiting calls of one caller in one bulkhead, by account in the order of their turns."""
 
-    __slots__ = ("by_account", "count", "misses", "misses_until_s", "overloaded_until_s", "starts")
+    __slots__ = (
+        "by_account",
+        "count",
+        "last_wait_s",
+        "misses",
+        "misses_until_s",
+        "overloaded_until_s",
+        "starts",
+    )
 
     def __init__(self) -> None:
         self.by_account: OrderedDict[_Flow, OrderedDict[Seat, None]] = OrderedDict()
         self.count = 0
+        self.last_wait_s = 0.0  # The call that started last has waited for this long.
         self.misses = 0
         self.misses_until_s = -math.inf
         self.overloaded_until_s = -math.inf
@@ -393,6 +405,7 @@ class FairQueue:
         seat.caller.totals.running += 1
         if backlog := seat.caller.backlogs.get(seat.bulkhead):
             backlog.starts.add(1.0, now_s)
+            backlog.last_wait_s = now_s - seat.arrival_s
         for each in (seat.bulkhead, seat.caller, seat.account):
             if each.limit is not None:
                 each.limit.record_start(each.running, now_s)
@@ -403,9 +416,11 @@ class FairQueue:
     def _enqueue(self, seat: Seat, now_s: float) -> None:
         caller = seat.caller
         backlog = caller.find_backlog(seat.bulkhead)
-        if now_s < backlog.overloaded_until_s:
+        is_overloaded = now_s < backlog.overloaded_until_s
+        if is_overloaded or backlog.last_wait_s > STANDING_WAIT_FRACTION * seat.budget_s:
             wait_s = backlog.estimate_wait_s(seat.account, now_s)
-            if wait_s > OVERLOADED_WAIT_FRACTION * seat.budget_s:
+            fraction = OVERLOADED_WAIT_FRACTION if is_overloaded else WAIT_FRACTION
+            if wait_s > fraction * seat.budget_s:
                 raise self._refuse(seat, backlog, wait_s)
         loop = asyncio.get_running_loop()
         seat.granted = loop.create_future()

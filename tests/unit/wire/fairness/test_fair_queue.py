@@ -115,6 +115,14 @@ def test_a_burst_that_can_be_served_in_time_is_not_refused():
 
 
 @pytest.mark.parametrize("factor", [2, 4])
+def test_an_overload_is_noticed_before_a_call_has_waited_in_vain(factor):
+    """A queue that kept growing until then would hold only calls that can no longer succeed."""
+    server = simulate(lambda s: s.offer(factor * CAPACITY, "one", ACCOUNTS, 2), 6, link_s=0.3)
+    refused = [each for each in server.outcomes["one", "user0"] if each[2] == "refused"]
+    assert {took_s for _, took_s, _ in refused[: fair_queue.MISSES_MIN]} == {0}
+
+
+@pytest.mark.parametrize("factor", [2, 4])
 def test_overload_is_refused_at_once_and_leaves_the_capacity(factor):
     """No call expires in service, and most refused calls have not waited at all."""
     server = simulate(lambda s: s.offer(factor * CAPACITY, "one", ACCOUNTS, 1), 6)
