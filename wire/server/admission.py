@@ -176,8 +176,7 @@ class MethodAdmission:
         # The cluster's own processes send no oversized messages, and their streams serve everyone.
         if open_call.is_relayed or not self._is_public or process_budget.limit_bytes is None:
             return functools.partial(context.read)
-        read = self._server.gate.read_stream
-        return functools.partial(read, open_call.caller, context, is_upload=is_upload)
+        return self._server.gate.bind_stream(open_call.caller, context, is_upload=is_upload)
 
     async def _wait_to_read(
         self, open_call: OpenCall, context: Any, *, may_be_large: bool

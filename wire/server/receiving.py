@@ -13,7 +13,7 @@ by ending its call. Until its read starts, a request waits at the sender under H
 
 The next message of a client stream can be as large as any request. Its read never waits, but it can
 be refused in the same way, which ends the stream. A watch or a tunnel has a pending read even while
-it is idle, so it is refused only when the memory is nearly exhausted.
+it is idle, so after its first message it is refused only when the memory is nearly exhausted.
 """
 
 from __future__ import annotations
@@ -21,8 +21,8 @@ from __future__ import annotations
 import asyncio
 import time
 from collections import deque
-from collections.abc import Iterable
-from itertools import chain, takewhile
+from collections.abc import Awaitable, Callable, Iterable
+from itertools import chain, repeat, takewhile
 from typing import Any, Final
 
 from mailraft.wire import errors, limits
@@ -113,6 +113,7 @@ class ReceiveGate:
         self._small_senders: set[tuple[str, bool]] = set()
         # These are the pending reads of client streams, by caller.
         self._upload_reads: dict[str, dict[_RefusableRead, None]] = {}
+        self._first_reads: dict[str, dict[_RefusableRead, None]] = {}
         self._idle_reads: dict[str, dict[_RefusableRead, None]] = {}
         self._timer: asyncio.TimerHandle | None = None
         self._refusal_bytes = 0
@@ -150,9 +151,18 @@ class ReceiveGate:
                     granted.result().release()
                 raise
 
-    async def read_stream(self, caller: str, context: Any, *, is_upload: bool) -> Any:
-        """Read the next message of a client stream, or raise OverloadedError."""
-        by_caller = self._upload_reads if is_upload else self._idle_reads
+    def bind_stream(
+        self, caller: str, context: Any, *, is_upload: bool
+    ) -> Callable[[], Awaitable[Any]]:
+        """Return a function that reads the next message of a stream, or raises OverloadedError."""
+        if is_upload:
+            return lambda: self._read_stream(self._upload_reads, caller, context)
+        stages = chain([self._first_reads], repeat(self._idle_reads))
+        return lambda: self._read_stream(next(stages), caller, context)
+
+    async def _read_stream(
+        self, by_caller: dict[str, dict[_RefusableRead, None]], caller: str, context: Any
+    ) -> Any:
         reads = by_caller.setdefault(caller, {})
         read = _RefusableRead()
         reads[read] = None
@@ -185,11 +195,11 @@ class ReceiveGate:
             return
         tickets = (each.tickets for each in self._readers.values())
         refused = _choose_refused(chain(tickets, self._upload_reads.values()))
+        streams = list(self._first_reads.values())
         if process_budget.headroom_bytes < limits.LARGE_REQUEST_MAX_BYTES:
-            # A stream that was opened again is not refused for the same growth a second time.
-            refused += _choose_refused(
-                filter(_RefusableRead.has_seen_growth, each) for each in self._idle_reads.values()
-            )
+            streams += self._idle_reads.values()
+        # A stream that was opened again is not refused for the same growth a second time.
+        refused += _choose_refused(filter(_RefusableRead.has_seen_growth, each) for each in streams)
         if refused:
             self._refusal_bytes = resident_bytes + REFUSAL_GROWTH_BYTES
         for read in refused:

@@ -112,12 +112,13 @@ class Server:
         return task
 
     async def start_reading(self, path, context):
-        """Start an upload or a watch that waits for its first message."""
+        """Start an upload or a watch that waits for its first message. A watch reads two."""
 
         async def receive(requests, _context):
             await anext(requests)
 
         async def echo(requests, _context):
+            await anext(requests)
             yield await anext(requests)
 
         if path == UPLOAD:
@@ -247,17 +248,18 @@ async def test_a_buffered_upload_is_stored_with_a_seat(server, monkeypatch):
 
 
 @pytest.mark.parametrize(
-    ("path", "caller", "expected"),
+    ("path", "caller", "has_begun", "expected"),
     [
-        (UPLOAD, SERVICE, [0, 4, 6, 6]),
-        (WATCH, SERVICE, [0, 0, 4, 4]),
-        (UPLOAD, "router/r1", [0, 0, 0, 0]),
+        (UPLOAD, SERVICE, False, [0, 4, 6, 6]),
+        (WATCH, SERVICE, False, [0, 4, 6, 6]),
+        (WATCH, SERVICE, True, [0, 0, 4, 4]),
+        (UPLOAD, "router/r1", False, [0, 0, 0, 0]),
     ],
 )
 async def test_streams_whose_messages_fill_the_budget_are_refused(
-    server, monkeypatch, path, caller, expected
+    server, monkeypatch, path, caller, has_begun, expected
 ):
-    """Those of the caller that has most go first. A watch may be idle, so it is refused later."""
+    """Those of the caller that has most go first. A begun watch may be idle, so it goes later."""
     monkeypatch.setattr(receiving, "REFUSAL_AGE_MIN_S", -1)
     contexts = [Context(caller) for _ in range(7)]
     quiet = Context("service/quiet")
@@ -266,6 +268,8 @@ async def test_streams_whose_messages_fill_the_budget_are_refused(
         process_budget.update(100 * MIB)
         for context in (*contexts, quiet):
             await server.start_reading(path, context)
+            if has_begun:
+                await context.send(blob_pb2.UploadBlobRequest())
         for resident_mib in (700, 750, 800, 800):
             process_budget.update(resident_mib * MIB)
             await settle()
