@@ -282,14 +282,8 @@ class Gateway:
             quota_grace=options.quota_grace,
             outbox=self._outbox,
         )
-        register_submission_handlers(
-            self._outbox,
-            options.smtp_relay,
-            local_delivery,
-            SenderRules(self._client, addresses),
-            addresses,
-            self._metrics,
-        )
+        self._outbox.check.senders = SenderRules(self._client, addresses)
+        register_submission_handlers(self._outbox, local_delivery, addresses, self._metrics)
         lmtp = Lmtp(
             self._client,
             addresses,
@@ -450,6 +444,7 @@ class Gateway:
             closing.append(self._grpc.stop(grace_s))
         await asyncio.gather(*closing)
         await queue_stopped
+        self._outbox.close()
         if self._jmap_server is not None:
             await self._jmap_server.close()
         if self._learning is not None:

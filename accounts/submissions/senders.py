@@ -69,6 +69,12 @@ class SenderRules:
         if any(map(table.is_suspended, domains)) or any(map(table.is_account_suspended, users)):
             raise DomainSuspendedError
 
+    async def check_not_suspended(self, account_id: str) -> None:
+        """Raise DomainSuspendedError while the mail of an account has to wait."""
+        table = await self._resolver.read_table()
+        if table.is_account_suspended(account_id):
+            raise DomainSuspendedError
+
     async def check_scope(
         self, account_id: str, record: SubmissionRecord, scope: AccountScope
     ) -> None:

@@ -12,21 +12,17 @@ from typing import Final
 from mailraft.accounts.addresses.resolver import AddressResolver
 from mailraft.accounts.queue.entries import LOCAL_SUBMIT_KIND, SUBMIT_KIND
 from mailraft.accounts.submissions.records import RecipientState
-from mailraft.accounts.submissions.senders import SenderRules
+from mailraft.accounts.submissions.return_paths import format_return_path
 from mailraft.client.ids import derive_named_id
 from mailraft.gateway.common.metrics import GatewayMetrics
 from mailraft.gateway.common.spool import SpoolFullError
 from mailraft.gateway.delivery.service import LocalDelivery
 from mailraft.gateway.outgoing.outbox import Outbox
-from mailraft.gateway.outgoing.relay_transport import RelayTransport
-from mailraft.gateway.outgoing.release import (
-    SUBMISSION_POLICY,
-    SubmissionHandler,
-    SubmissionTransport,
-)
+from mailraft.gateway.outgoing.release import SUBMISSION_POLICY, SubmissionHandler
 from mailraft.gateway.outgoing.release_status import ReleaseStatus
-from mailraft.gateway.outgoing.sender_check import SenderCheck
-from mailraft.gateway.outgoing.smtp import SmtpRelay, SmtpReply
+from mailraft.gateway.outgoing.sender import RelayEnvelope, RelaySender
+from mailraft.gateway.outgoing.smtp import SmtpReply
+from mailraft.gateway.outgoing.transmission import CheckedMessage
 from mailraft.gateway.queue.handler import TemporaryError
 from mailraft.wire import limits
 
@@ -35,38 +31,44 @@ _REQUEST_ID_LIFETIME_MS: Final = limits.REQUEST_ID_WINDOW_MS - 86_400_000
 
 
 def register_submission_handlers(
-    outbox: Outbox,
-    relay: SmtpRelay | None,
-    delivery: LocalDelivery,
-    senders: SenderRules,
-    addresses: AddressResolver,
-    metrics: GatewayMetrics,
+    outbox: Outbox, delivery: LocalDelivery, addresses: AddressResolver, metrics: GatewayMetrics
 ) -> None:
     """Let the queue of a gateway process the kinds of submissions that it can release."""
-    check = outbox.sender_check
-    transports: dict[str, SubmissionTransport] = {}
-    transports[LOCAL_SUBMIT_KIND] = LocalTransport(delivery, check).send
-    if relay is not None:
-        transports[SUBMIT_KIND] = RelayTransport(
-            relay, outbox.policy.hostname, check, addresses
-        ).send
-    for kind, transport in transports.items():
-        handler = SubmissionHandler(transport, senders, outbox.policy, metrics)
-        outbox.queue.register(kind, handler, SUBMISSION_POLICY)
+    handler = SubmissionHandler(LocalTransport(delivery).send, outbox.check, outbox.policy, metrics)
+    outbox.queue.register(LOCAL_SUBMIT_KIND, handler, SUBMISSION_POLICY)
+    if outbox.sender is not None:
+        transport = RelayTransport(outbox.sender, addresses)
+        handler = SubmissionHandler(transport.send, outbox.check, outbox.policy, metrics)
+        outbox.queue.register(SUBMIT_KIND, handler, outbox.sender.scale_policy(SUBMISSION_POLICY))
+
+
+class RelayTransport:
+    """The transport for the submissions that a gateway with a relay has accepted."""
+
+    def __init__(self, sender: RelaySender, addresses: AddressResolver) -> None:
+        self._sender = sender
+        self._addresses = addresses
+
+    async def send(self, message: CheckedMessage, status: ReleaseStatus) -> None:
+        """Send a submission to its pending recipients."""
+        record = status.record
+        return_path = record.sender
+        if self._sender.relay.verp:
+            return_path = format_return_path(record, self._addresses.delimiter)
+        envelope = RelayEnvelope(return_path, record.list_pending(), record.submission_id)
+        await self._sender.send(message, envelope, status)
 
 
 class LocalTransport:
     """The transport for the submissions of a load test, and of a gateway without a relay."""
 
-    def __init__(self, delivery: LocalDelivery, sender_check: SenderCheck) -> None:
+    def __init__(self, delivery: LocalDelivery) -> None:
         self._delivery = delivery
-        self._sender_check = sender_check
 
-    async def send(self, status: ReleaseStatus) -> None:
+    async def send(self, message: CheckedMessage, status: ReleaseStatus) -> None:
         """Deliver a submission to its pending recipients. A repeated attempt stores no copy."""
         claim = status.claim
-        is_trusted = self._sender_check.is_trusted(claim.entry.attributes)
-        chunks = self._sender_check.read_chunks(claim, is_trusted=is_trusted)
+        chunks = message.read_chunks()
         with self._delivery.budget.open(claim.ref.account_id) as spool:
             try:
                 async with aclosing(chunks):
@@ -89,7 +91,6 @@ class LocalTransport:
                 status.add_reply(
                     [each.address], SmtpReply(int(code), text), RecipientState.DELIVERED
                 )
-        await status.store_sent()
 
 
 def _derive_request_id(status: ReleaseStatus) -> bytes:

@@ -13,6 +13,10 @@ These modules perform the I/O:
   outbox     puts outgoing mail into the durable queue, and handles its entries
   release    handles the queue entries of submissions
   release_status  stores the results of one attempt in the record of a submission
-  relay_transport  divides the recipients of a submission among SMTP transactions
-  smtp       opens a session with the relay, and runs one transaction
+  transmission  checks all queued mail before it is sent
+  sender     hands all checked mail to the relay, and divides its recipients among transactions
+  results    collects the result for each recipient
+  throttle   keeps to the rate and the concurrency of the relay
+  session_cache  keeps idle sessions for reuse
+  smtp       opens a session with the relay, and runs its transactions
 """

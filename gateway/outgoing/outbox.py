@@ -4,18 +4,21 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Sequence
-from contextlib import aclosing
 from dataclasses import replace
 from typing import Final
 
 from mailraft.accounts.queue.entries import CHUNK_BYTES, SMTP_KIND, QueueEntry, holds_only_copy
 from mailraft.accounts.retry import write_once
+from mailraft.accounts.submissions.records import RecipientState
 from mailraft.client import AsyncClient, ChangeCause, DocumentChange, NewMessage
 from mailraft.gateway.common.spool import SpoolBudget, SpooledMessage, SpoolExtent
 from mailraft.gateway.common.trace_fields import format_trace_fields
 from mailraft.gateway.outgoing.mail import NotSentError, OutgoingMail, OutgoingPolicy
+from mailraft.gateway.outgoing.results import AttemptResults
+from mailraft.gateway.outgoing.sender import RelayEnvelope, RelaySender
 from mailraft.gateway.outgoing.sender_check import SenderCheck
-from mailraft.gateway.outgoing.smtp import SmtpEnvelope, SmtpRelay
+from mailraft.gateway.outgoing.smtp import SmtpRelay
+from mailraft.gateway.outgoing.transmission import CheckedMessage, TransmissionCheck
 from mailraft.gateway.queue.claim import Claim
 from mailraft.gateway.queue.handler import (
     Completion,
@@ -58,14 +61,21 @@ class Outbox:
         self.queue, self.policy = queue, policy
         self.on_failure: FailureListener | None = None
         self.sender_check = SenderCheck()
-        self._spools, self._relay = spools, relay
-        if relay is not None:
-            queue.register(KIND, self, queue_policy)
+        self.check = TransmissionCheck(self.sender_check)
+        self.sender = None if relay is None else RelaySender(relay, policy.hostname)
+        self._spools = spools
+        if self.sender is not None:
+            queue.register(KIND, self, self.sender.scale_policy(queue_policy))
 
     @property
     def has_relay(self) -> bool:
         """Whether this gateway can send mail."""
-        return self._relay is not None
+        return self.sender is not None
+
+    def close(self) -> None:
+        """End the idle sessions with the relay. Call this after the queue has stopped."""
+        if self.sender is not None:
+            self.sender.close()
 
     async def group(
         self, client: AsyncClient, mails: Sequence[OutgoingMail]
@@ -100,7 +110,7 @@ class Outbox:
         the INBOX if it cannot be sent. `more_recipients` also receive the message, each in an SMTP
         transaction of its own. Raises NotSentError if there is no relay.
         """
-        if self._relay is None:
+        if self.sender is None:
             raise NotSentError(NO_RELAY)
         payload = SpooledMessage([mail.content, *body])
         attributes = {
@@ -113,6 +123,7 @@ class Outbox:
             # Without the attribute `recipient`, a gateway of version 0.5.0 defers the entry instead
             # of sending it to one address and removing it.
             attributes["recipients"] = "\n".join([attributes.pop("recipient"), *more_recipients])
+        # Only the gateways of version 0.7.0 and earlier read these two attributes.
         if await _has_8bit_data(payload):
             attributes["8bit"] = "yes"
         if _needs_smtputf8(replace(mail, recipient="") if more_recipients else mail):
@@ -132,20 +143,19 @@ class Outbox:
     async def handle(self, claim: Claim) -> Completion:
         """Submit a queued message to the relay."""
         attributes = claim.entry.attributes
-        is_trusted = self.sender_check.is_trusted(attributes)
-        if not is_trusted:
-            await self.sender_check.check_envelope(claim)
+        message = await self.check.admit(claim)
         if "recipients" in attributes:
-            return await self._submit_to_each(claim, is_trusted=is_trusted)
-        return Completion(await self._submit(claim, attributes["recipient"], is_trusted=is_trusted))
+            return await self._submit_to_each(message)
+        return Completion(await self._submit(message, attributes["recipient"]))
 
-    async def _submit_to_each(self, claim: Claim, *, is_trusted: bool) -> Completion:
+    async def _submit_to_each(self, message: CheckedMessage) -> Completion:
         """Submit a shared entry to its remaining recipients, and store the progress after each."""
+        claim = message.claim
         attributes, deferral, reply = claim.entry.attributes, None, ""
         for recipient in list_recipients(claim.entry):
             remaining = [each for each in list_recipients(claim.entry) if each != recipient]
             try:
-                reply = await self._submit(claim, recipient, is_trusted=is_trusted)
+                reply = await self._submit(message, recipient)
             except ServiceDownError:
                 raise
             except TemporaryError as error:
@@ -162,18 +172,18 @@ class Outbox:
             raise PermanentError("the relay has refused some recipients")
         return Completion(reply)
 
-    async def _submit(self, claim: Claim, recipient: str, *, is_trusted: bool) -> str:
-        assert self._relay is not None
-        attributes = claim.entry.attributes
-        envelope = SmtpEnvelope(
-            attributes["sender"],
-            recipient,
-            claim.entry.size_bytes,
-            is_8bit="8bit" in attributes,
-            needs_smtputf8="smtputf8" in attributes or not recipient.isascii(),
-        )
-        async with aclosing(self.sender_check.read_chunks(claim, is_trusted=is_trusted)) as chunks:
-            return await self._relay.submit(self.policy.hostname, envelope, chunks, claim.check)
+    async def _submit(self, message: CheckedMessage, recipient: str) -> str:
+        """Return the reply that accepts a message, or raise TemporaryError or PermanentError."""
+        assert self.sender is not None
+        envelope = RelayEnvelope(message.claim.entry.attributes["sender"], [recipient])
+        status = AttemptResults()
+        await self.sender.send(message, envelope, status)
+        result = status.results[recipient]
+        if result.state is RecipientState.RELAYED:
+            return result.detail
+        reply = status.replies.get(recipient)
+        reason = result.detail if reply is None else reply.describe()
+        raise TemporaryError(reason) if result.state.is_pending else PermanentError(reason)
 
     async def abandon(self, claim: Claim, reason: str) -> str:
         """Store a redirected message in the INBOX if the queue holds its only copy."""
@@ -231,7 +241,5 @@ async def _has_8bit_data(payload: SpooledMessage) -> bool:
 
 
 def _needs_smtputf8(mail: OutgoingMail) -> bool:
-    # Much legacy mail has 8-bit header fields. Requesting SMTPUTF8 for such a redirect would make
-    # Postfix bounce it if the next hop lacks the extension, although that hop would accept it.
     header = b"" if mail.action == "redirect" else mail.content.partition(b"\r\n\r\n")[0]
     return not (header.isascii() and mail.sender.isascii() and mail.recipient.isascii())

@@ -9,12 +9,12 @@ from typing import Final
 from mailraft.accounts.domains.suspension import DomainSuspendedError
 from mailraft.accounts.queue.entries import QueueEntry
 from mailraft.accounts.submissions.records import RecipientState, read_record
-from mailraft.accounts.submissions.senders import SenderRules
 from mailraft.client import errors
 from mailraft.gateway.common.metrics import GatewayMetrics
 from mailraft.gateway.outgoing.mail import OutgoingPolicy
 from mailraft.gateway.outgoing.outbox import list_recipients
 from mailraft.gateway.outgoing.release_status import ReleaseStatus
+from mailraft.gateway.outgoing.transmission import CheckedMessage, TransmissionCheck
 from mailraft.gateway.queue.claim import Claim
 from mailraft.gateway.queue.handler import Completion, PermanentError, QueuePolicy, TemporaryError
 from mailraft.wire.addresses import MailAddress
@@ -26,7 +26,7 @@ SUBMISSION_POLICY: Final = QueuePolicy(
 
 # A transport sends the mail to the pending recipients, and adds a result for each of them. If it
 # raises TemporaryError or PermanentError, that applies to those without a result.
-SubmissionTransport = Callable[[ReleaseStatus], Awaitable[None]]
+SubmissionTransport = Callable[[CheckedMessage, ReleaseStatus], Awaitable[None]]
 
 
 class SubmissionHandler:
@@ -35,12 +35,12 @@ class SubmissionHandler:
     def __init__(
         self,
         transport: SubmissionTransport,
-        senders: SenderRules,
+        check: TransmissionCheck,
         policy: OutgoingPolicy,
         metrics: GatewayMetrics,
     ) -> None:
         self._transport = transport
-        self._senders = senders
+        self._check = check
         self._policy = policy
         self._metrics = metrics
 
@@ -60,8 +60,9 @@ class SubmissionHandler:
         if not pending:
             return Completion("no recipient was pending")
         try:
-            await self._senders.check_record(claim.ref.account_id, status.record)
-            await self._transport(status)
+            message = await self._check.admit(claim, status.record)
+            await self._transport(message, status)
+            await status.store_sent()
         except errors.SenderNotAllowedError as error:
             status.add(pending, RecipientState.FAILED, "5.7.1", str(error))
         except PermanentError as error:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import aclosing, suppress
 from dataclasses import replace
 from functools import partial
@@ -23,7 +23,7 @@ from mailraft.gateway.common.metrics import GatewayMetrics
 from mailraft.gateway.outgoing.failure_report import compose_failure_report
 from mailraft.gateway.outgoing.mail import IncomingMail, OutgoingPolicy
 from mailraft.gateway.outgoing.reports import RETURNED_HEADER_MAX_BYTES
-from mailraft.gateway.outgoing.smtp import SmtpReply
+from mailraft.gateway.outgoing.results import AttemptResults
 from mailraft.gateway.queue.claim import Claim, ClaimLostError, MissingChunkError
 
 log = logging.getLogger(__name__)
@@ -32,7 +32,7 @@ _RETRY_S: Final = 0.5
 _SENT: Final = (RecipientState.RELAYED, RecipientState.DELIVERED)
 
 
-class ReleaseStatus:
+class ReleaseStatus(AttemptResults):
     """The record of a claimed submission, and the results of this attempt by address."""
 
     def __init__(
@@ -42,32 +42,12 @@ class ReleaseStatus:
         policy: OutgoingPolicy,
         metrics: GatewayMetrics,
     ) -> None:
+        super().__init__()
         self.claim = claim
         self.record = record
-        self.results: dict[str, RecipientRecord] = {}
         self._policy = policy
         self._metrics = metrics
         self._is_current = True
-
-    def add(
-        self, addresses: Iterable[str], state: RecipientState, status_code: str, detail: str
-    ) -> None:
-        """Note the result for some recipients, unless they already have one."""
-        result = records.build_status("", state, status_code, detail)
-        for address in addresses:
-            self.results.setdefault(address, replace(result, address=address))
-
-    def add_reply(
-        self,
-        addresses: Iterable[str],
-        reply: SmtpReply,
-        success: RecipientState = RecipientState.RELAYED,
-    ) -> None:
-        """Note the final SMTP reply for some recipients."""
-        failure = RecipientState.FAILED if reply.is_permanent else RecipientState.DEFERRED
-        self.add(
-            addresses, success if reply.is_positive else failure, reply.status_code, str(reply)
-        )
 
     async def store_sent(self) -> None:
         """Store who has the mail, and outlast an outage of the store, which would repeat it.

@@ -5,8 +5,7 @@ from __future__ import annotations
 import asyncio
 import re
 import ssl
-from collections.abc import AsyncIterable, AsyncIterator, Callable
-from contextlib import asynccontextmanager
+from collections.abc import AsyncIterable, Callable
 from dataclasses import dataclass, field
 from functools import cached_property
 from typing import Final, NamedTuple, cast
@@ -22,13 +21,18 @@ from mailraft.gateway.queue.handler import (
     TemporaryError,
 )
 
+DEFAULT_CONCURRENCY: Final = 24  # Submissions get 16 of these connections, and Sieve gets 8.
+# Some relays refuse further messages in one session, and not all of them with a temporary error.
+DEFAULT_MESSAGES_PER_CONNECTION: Final = 20
 CONNECT_TIMEOUT_S: Final = 30.0
+REUSE_TIMEOUT_S: Final = 20.0  # A firewall may have dropped an idle connection without notice.
 CHECK_TIMEOUT_S: Final = 10.0
 COMMAND_TIMEOUT_S: Final = 120.0
 # Giving up early on this reply would send duplicates (RFC 5321 section 4.5.3.2.6).
 END_OF_DATA_TIMEOUT_S: Final = 600.0
 _BLOCK_BYTES: Final = 128 * 1024  # This much is converted in one step of the event loop.
 _DRAIN_POLL_S: Final = 0.005
+_FIRST_ERROR_CODE: Final = 400
 _SERVICE_CLOSING: Final = 421
 # These replies ask for TLS or a login (RFC 3207 section 4 and RFC 4954 section 6).
 _ACCESS_REQUIRED: Final = (530, 534, 535, 538)
@@ -38,25 +42,27 @@ _XTEXT_SPECIAL: Final = re.compile(rb"[^!-~]|[+=]")
 _QUIT: Final = b"QUIT\r\n"
 
 
-@dataclass(frozen=True, slots=True)
-class SmtpEnvelope:
-    """The addresses of a message, in the form of `to_smtp_address`, and the extensions it needs."""
+class RelayBusyError(ServiceDownError):
+    """The relay has replied 421, with which it also refuses too many connections or messages."""
 
-    sender: str
-    recipient: str
-    size_bytes: int
-    is_8bit: bool
-    needs_smtputf8: bool
+
+class SessionLostError(TemporaryError):
+    """The connection has broken before the end of the data, so the relay has accepted nothing."""
 
 
 class SmtpReply(NamedTuple):
-    """A reply of the relay."""
+    """A reply of the relay. `step` names the command that it answers."""
 
     code: int
     text: str
+    step: str = ""
 
     def __str__(self) -> str:
         return f"{self.code} {self.text}"
+
+    def describe(self) -> str:
+        """Return the reply as the reason for a failure."""
+        return f"the relay replied to {self.step}: {self}"
 
     @property
     def is_positive(self) -> bool:
@@ -105,7 +111,8 @@ class SmtpRelay:
 
     With `starttls` or `implicit_tls`, the relay needs a certificate that `authorities` trusts, or
     else the system. With `username`, the gateway logs in, which requires TLS. With `verp`, the
-    envelope sender of a submission identifies it.
+    envelope sender of a submission identifies it. The limits apply to one gateway process, and a
+    `messages_per_s` of 0 is unlimited.
     """
 
     address: str
@@ -115,6 +122,9 @@ class SmtpRelay:
     username: str = ""
     password: str = field(default="", repr=False)
     verp: bool = False
+    concurrency: int = DEFAULT_CONCURRENCY
+    messages_per_s: float = 0.0
+    messages_per_connection: int = DEFAULT_MESSAGES_PER_CONNECTION
 
     def __post_init__(self) -> None:
         if self.username and not (self.starttls or self.implicit_tls):
@@ -128,52 +138,19 @@ class SmtpRelay:
 
     async def check(self, hostname: str) -> None:
         """Open a session without sending mail. Raises ServiceDownError if that fails."""
-        async with self.connect(hostname, CHECK_TIMEOUT_S):
-            pass
+        session = await self.open(hostname, CHECK_TIMEOUT_S)
+        session.close()
 
-    async def submit(
-        self,
-        hostname: str,
-        envelope: SmtpEnvelope,
-        chunks: AsyncIterable[bytes],
-        before_commit: Callable[[], None],
-    ) -> str:
-        """Send a message over a new connection, and return the reply that accepted it.
-
-        `before_commit` can raise an exception to abort the transaction at the last moment. Raises
-        PermanentError for a 5xx reply within the transaction, and TemporaryError otherwise.
-        """
-        async with self.connect(hostname) as session:
-            reply = await session.begin(
-                envelope.sender,
-                envelope.size_bytes,
-                is_8bit=envelope.is_8bit,
-                needs_smtputf8=envelope.needs_smtputf8,
-            )
-            session.require_success(reply)
-            session.require_success(await session.add_recipient(envelope.recipient))
-            reply = await session.send_data(chunks, before_commit)
-            session.require_success(reply)
-            return str(reply)
-
-    @asynccontextmanager
-    async def connect(
-        self, hostname: str, timeout_s: float = CONNECT_TIMEOUT_S
-    ) -> AsyncIterator[SmtpSession]:
-        """Yield a session that is ready for MAIL.
-
-        Raises ServiceDownError if it cannot be opened, and TemporaryError if the connection breaks.
-        """
+    async def open(self, hostname: str, timeout_s: float = CONNECT_TIMEOUT_S) -> SmtpSession:
+        """Return a session, which the caller must close. Raises ServiceDownError."""
         connection = self._create_connection(hostname)
-        session = SmtpSession(connection)
+        session = SmtpSession(connection, self.address)
         try:
             await self._open(connection, timeout_s)
-            yield session
-        except (aiosmtplib.SMTPException, OSError) as error:
-            reason = str(error) or "timeout"
-            raise TemporaryError(f"lost the connection to {self.address}: {reason}") from error
-        finally:
+        except BaseException:
             session.close()
+            raise
+        return session
 
     def _create_connection(self, hostname: str) -> aiosmtplib.SMTP:
         is_socket = self.address.startswith("/")
@@ -205,6 +182,8 @@ class SmtpRelay:
                 raise self._build_access_error(f"has failed the TLS handshake: {cause}") from error
             reason = str(error) or "timeout"
             text = f"cannot connect to smtp_relay {self.address}: {reason}"
+            if getattr(error, "code", None) == _SERVICE_CLOSING:
+                raise RelayBusyError(text) from error
             raise ServiceDownError(text) from error
 
     async def _start_tls(self, connection: aiosmtplib.SMTP) -> None:
@@ -234,13 +213,21 @@ class SmtpRelay:
 
 
 class SmtpSession:
-    """A session for one transaction. Its methods return a refusal unless it concerns all mail."""
+    """A session for consecutive transactions.
 
-    def __init__(self, connection: aiosmtplib.SMTP) -> None:
+    Its methods return a refusal unless it concerns all mail. After an exception, the session must
+    be closed.
+    """
+
+    def __init__(self, connection: aiosmtplib.SMTP, address: str) -> None:
+        self.transactions = 0
+        self.refusals = 0
         self._connection = connection
+        self._address = address
         self._step = ""
         self._uses_dsn = False
         self._is_in_data = False
+        self._needs_reset = False
 
     def supports(self, extension: str) -> bool:
         """Return whether the relay offers an extension."""
@@ -275,9 +262,17 @@ class SmtpSession:
         if self._uses_dsn:
             parameters.append(b"RET=HDRS")
             parameters.append(b"ENVID=" + _encode_xtext(envelope_id))
+        timeout_s = REUSE_TIMEOUT_S if self.transactions else COMMAND_TIMEOUT_S
+        if self._needs_reset:
+            reply = await self._execute(b"RSET", timeout_s=timeout_s)
+            if not reply.is_positive:
+                raise SessionLostError(reply.describe())
+        self._needs_reset = True
+        self.transactions += 1
         # SMTP.mail and SMTP.rcpt would parse the addresses again, and can alter a quoted local
         # part.
-        return await self._execute(b"MAIL", b"FROM:<%b>" % sender.encode(), *parameters)
+        path = b"FROM:<%b>" % sender.encode()
+        return await self._execute(b"MAIL", path, *parameters, timeout_s=timeout_s)
 
     async def add_recipient(self, address: str) -> SmtpReply:
         """Add a recipient to the transaction."""
@@ -297,19 +292,22 @@ class SmtpSession:
         self._is_in_data = True
         reply = await self._execute(b"DATA")
         if reply.is_positive:
-            raise TemporaryError(self._describe(reply))  # The relay has not received the message.
+            raise TemporaryError(reply.describe())  # The relay has not received the message.
         if not str(reply.code).startswith("3"):
             self._is_in_data = False
             return reply
         assert protocol is not None
         assert transport is not None
         encoder = DataEncoder()
-        async for chunk in chunks:
-            for start in range(0, len(chunk), _BLOCK_BYTES):
-                protocol.write(encoder.encode(chunk[start : start + _BLOCK_BYTES]))
-                await _drain(transport)
-        before_commit()
-        protocol.write(encoder.finish())
+        try:
+            async for chunk in chunks:
+                for start in range(0, len(chunk), _BLOCK_BYTES):
+                    protocol.write(encoder.encode(chunk[start : start + _BLOCK_BYTES]))
+                    await _drain(transport)
+            before_commit()
+            protocol.write(encoder.finish())
+        except (aiosmtplib.SMTPException, OSError) as error:
+            raise self._build_loss_error(error) from error
         self._is_in_data = False
         self._step = "the end of DATA"
         try:
@@ -318,14 +316,9 @@ class SmtpSession:
             raise TemporaryError(
                 f"no reply to the end of DATA, so the message may be sent more than once: {error}"
             ) from error
-        return self._interpret(response)
-
-    def require_success(self, reply: SmtpReply) -> None:
-        """Raise PermanentError or TemporaryError if the most recent reply is a refusal."""
-        if reply.is_permanent:
-            raise PermanentError(self._describe(reply))
-        if not reply.is_positive:
-            raise TemporaryError(self._describe(reply))
+        reply = self._interpret(response)
+        self._needs_reset = not reply.is_positive
+        return reply
 
     def close(self) -> None:
         """End the session without waiting for the relay, which would delay the next write."""
@@ -337,20 +330,31 @@ class SmtpSession:
                 transport.write(_QUIT)
         self._connection.close()
 
-    async def _execute(self, command: bytes, *arguments: bytes) -> SmtpReply:
+    async def _execute(
+        self, command: bytes, *arguments: bytes, timeout_s: float = COMMAND_TIMEOUT_S
+    ) -> SmtpReply:
         self._step = command.decode()
-        return self._interpret(await self._connection.execute_command(command, *arguments))
+        try:
+            response = await self._connection.execute_command(
+                command, *arguments, timeout=timeout_s
+            )
+        except (aiosmtplib.SMTPException, OSError) as error:
+            raise self._build_loss_error(error) from error
+        return self._interpret(response)
 
     def _interpret(self, response: aiosmtplib.SMTPResponse) -> SmtpReply:
-        reply = SmtpReply(response.code, response.message)
+        reply = SmtpReply(response.code, response.message, self._step)
         if reply.code == _SERVICE_CLOSING:
-            raise ServiceDownError(self._describe(reply))
+            raise RelayBusyError(reply.describe())
         if reply.code in _ACCESS_REQUIRED:
-            raise ServiceAccessError(self._describe(reply))
+            raise ServiceAccessError(reply.describe())
+        if reply.code >= _FIRST_ERROR_CODE:
+            self.refusals += 1
         return reply
 
-    def _describe(self, reply: SmtpReply) -> str:
-        return f"the relay replied to {self._step}: {reply}"
+    def _build_loss_error(self, error: Exception) -> SessionLostError:
+        reason = str(error) or "timeout"
+        return SessionLostError(f"lost the connection to {self._address}: {reason}")
 
     def _get_transport(self) -> asyncio.WriteTransport | None:
         # The transports of uvloop have this interface, but are not instances of the class.

@@ -8,7 +8,7 @@ from collections.abc import AsyncIterable, AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
 from email.utils import formatdate
-from typing import Any
+from typing import Any, NamedTuple
 
 from prometheus_client import CollectorRegistry
 
@@ -16,7 +16,7 @@ from mailraft.accounts.scripts.error_log import read_failures
 from mailraft.accounts.scripts.store import AccountScripts
 from mailraft.client import AsyncClient, Consistency, paths
 from mailraft.gateway.filtering.options import FilterOptions
-from mailraft.gateway.outgoing.smtp import SmtpEnvelope
+from mailraft.gateway.outgoing.smtp import SmtpRelay, SmtpReply
 from mailraft.gateway.server import Gateway, GatewayOptions
 
 DELIVERED = "250 2.0.0 delivered"
@@ -40,21 +40,54 @@ def make_message(
     return "\r\n".join(lines).encode() + b"\r\n\r\n" + body + b"\r\n"
 
 
-@dataclass
-class RecordingRelay:
-    """A fake of SmtpRelay that accepts every message."""
+class SmtpEnvelope(NamedTuple):
+    """The addresses of a transaction, and whether it has requested SMTPUTF8."""
 
+    sender: str
+    recipient: str
+    needs_smtputf8: bool
+
+
+class RecordingSession:
+    """A fake of SmtpSession that accepts every message."""
+
+    transactions = 0
+    refusals = 0
+
+    def __init__(self, sent: asyncio.Queue[tuple[SmtpEnvelope, bytes]]) -> None:
+        self._sent = sent
+
+    def supports(self, _extension: str) -> bool:
+        return True
+
+    async def begin(self, sender: str, _size_bytes: int, **options: Any) -> SmtpReply:
+        self._envelope = SmtpEnvelope(sender, "", options["needs_smtputf8"])
+        self._recipients: list[str] = []
+        return SmtpReply(250, "ok")
+
+    async def add_recipient(self, address: str) -> SmtpReply:
+        self._recipients.append(address)
+        return SmtpReply(250, "ok")
+
+    async def send_data(self, chunks: AsyncIterable[bytes], _: Callable[[], None]) -> SmtpReply:
+        content = b"".join([chunk async for chunk in chunks])
+        for each in self._recipients:
+            self._sent.put_nowait((self._envelope._replace(recipient=each), content))
+        return SmtpReply(250, "ok")
+
+    def close(self) -> None:
+        pass
+
+
+@dataclass(frozen=True)
+class RecordingRelay(SmtpRelay):
+    """A relay without connections that accepts every message."""
+
+    address: str = "recording:25"
     sent: asyncio.Queue[tuple[SmtpEnvelope, bytes]] = field(default_factory=asyncio.Queue)
 
-    async def submit(
-        self,
-        _hostname: str,
-        envelope: SmtpEnvelope,
-        chunks: AsyncIterable[bytes],
-        _before_commit: Callable[[], None],
-    ) -> str:
-        self.sent.put_nowait((envelope, b"".join([chunk async for chunk in chunks])))
-        return "250 ok"
+    async def open(self, _hostname: str) -> RecordingSession:
+        return RecordingSession(self.sent)
 
     async def receive(self) -> tuple[SmtpEnvelope, bytes]:
         """Wait for the next message."""

@@ -36,7 +36,12 @@ class ReleaseSite:
         self.registry = CollectorRegistry()
 
     async def start_gateway(
-        self, *, has_relay: bool = True, verp: bool = False, **policy: float
+        self,
+        *,
+        has_relay: bool = True,
+        verp: bool = False,
+        limits: dict[str, float] | None = None,
+        **policy: float,
     ) -> None:
         """Start a gateway, which serves the following calls. It retries only after a flush."""
         defaults = {
@@ -47,11 +52,12 @@ class ReleaseSite:
         }
         changed = replace(submissions.SUBMISSION_POLICY, **(defaults | policy))
         self.registry = CollectorRegistry()
+        relay = SmtpRelay(self.relay.address, verp=verp, **(limits or {}))
         with patch.object(submissions, "SUBMISSION_POLICY", changed):
             await self.api.start_gateway(
                 domains=["example.org"],
                 lmtp="127.0.0.1:0",
-                smtp_relay=SmtpRelay(self.relay.address, verp=verp) if has_relay else None,
+                smtp_relay=relay if has_relay else None,
                 registry=self.registry,
             )
         self.client = self.api.connect(via="gateway")

@@ -26,6 +26,7 @@ class ScriptedRelay:
     commands: list[str] = field(default_factory=list)
     messages: list[bytes] = field(default_factory=list)
     waiting: int = 0  # The number of connections that wait at a gate.
+    connections: list[asyncio.StreamWriter] = field(default_factory=list)
     tls: ssl.SSLContext | None = None  # TLS is implicit unless STARTTLS is among the extensions.
 
     async def serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -40,6 +41,7 @@ class ScriptedRelay:
             writer.write(text.encode() + b"\r\n")
             return text == default
 
+        self.connections.append(writer)
         with suppress(ConnectionError, ssl.SSLError, asyncio.IncompleteReadError):
             if self.tls is not None and "STARTTLS" not in self.extensions:
                 await writer.start_tls(self.tls)

@@ -68,7 +68,7 @@ class Forwarder:
     def __init__(self, targets: Sequence[int], on_reply: Observer | None = None) -> None:
         self._on_reply = on_reply
         self.is_down = False
-        self.connected = asyncio.Event()
+        self.is_used = asyncio.Event()
         self._targets, self._turns = targets, itertools.cycle(targets)
 
     async def serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -78,11 +78,16 @@ class Forwarder:
                 far_reader, far_writer = await asyncio.open_connection(ports.LOOPBACK, port)
             except OSError:
                 continue
-            self.connected.set()
             await asyncio.gather(
-                _copy(reader, far_writer), _copy(far_reader, writer, self._on_reply)
+                _copy(reader, far_writer, self._observe_request),
+                _copy(far_reader, writer, self._on_reply),
             )
             return
+
+    def _observe_request(self, _data: bytes) -> None:
+        if self.is_down:
+            raise ConnectionResetError  # An outage also ends the connections that are reused.
+        self.is_used.set()
 
 
 async def _copy(
@@ -196,9 +201,9 @@ class Site:
     async def _cause(self, fault: str) -> None:
         index = self._random.randrange(2)
         if fault == "gateway during SMTP":
-            self._relays[index].connected.clear()
+            self._relays[index].is_used.clear()
             with suppress(TimeoutError):
-                await asyncio.wait_for(self._relays[index].connected.wait(), 5)
+                await asyncio.wait_for(self._relays[index].is_used.wait(), 5)
             await asyncio.sleep(self._random.uniform(0, 0.02))
         if fault == "node":
             self.cluster.kill(self._random.choice(self.cluster.nodes))

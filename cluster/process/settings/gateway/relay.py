@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 from pathlib import Path
-from typing import Self
+from typing import Final, Self
 
-from pydantic import model_validator
+from pydantic import Field, model_validator
 
 from mailraft.cluster.process.settings.fields import RemoteAddress
 from mailraft.cluster.process.settings.process import ProcessSettings
+
+# At a lower rate, a claimed message would wait longer than its attempt allows.
+_MESSAGES_PER_S_MIN: Final = 0.01
 
 
 class SmtpRelaySettings(ProcessSettings):
@@ -36,6 +39,15 @@ class SmtpRelaySettings(ProcessSettings):
 
     Bounces are then matched even if the relay replaces the Message-ID.
     """
+    smtp_relay_concurrency: int = Field(default=24, ge=1, le=256)
+    """The most connections that this process opens to `smtp_relay`.
+
+    Submissions use up to two thirds of them, and the mail of Sieve scripts up to one third.
+    """
+    smtp_relay_messages_per_s: float = Field(default=0.0, ge=0, allow_inf_nan=False)
+    """The most SMTP transactions that this process starts per second, or 0 for no limit."""
+    smtp_relay_messages_per_connection: int = Field(default=20, ge=1)
+    """The most SMTP transactions in one connection to `smtp_relay`. With 1, none is reused."""
 
     @model_validator(mode="after")
     def _check_relay_security(self) -> Self:
@@ -52,6 +64,10 @@ class SmtpRelaySettings(ProcessSettings):
             raise ValueError("smtp_relay_password_file: required if smtp_relay_username is set")
         if self.smtp_relay_password_file is not None and not self.smtp_relay_username:
             raise ValueError("smtp_relay_username: required if smtp_relay_password_file is set")
+        if 0 < self.smtp_relay_messages_per_s < _MESSAGES_PER_S_MIN:
+            raise ValueError(
+                f"smtp_relay_messages_per_s: must be 0 or at least {_MESSAGES_PER_S_MIN}"
+            )
         if not self.smtp_relay_username.isprintable():
             raise ValueError("smtp_relay_username: must not contain control characters")
         for name in ("smtp_relay_username", "smtp_relay_ca_file"):

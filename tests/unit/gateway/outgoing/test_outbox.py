@@ -12,7 +12,11 @@ from dataclasses import dataclass, field, replace
 import pytest
 from prometheus_client import CollectorRegistry
 
+from mailraft.accounts.addresses.resolver import AddressResolver
+from mailraft.accounts.domains.records import DomainRecord
+from mailraft.accounts.domains.table import DomainTable
 from mailraft.accounts.queue import admin
+from mailraft.accounts.submissions.senders import SenderRules
 from mailraft.client import AsyncClient, PutDocument, errors
 from mailraft.gateway.common.metrics import GatewayMetrics
 from mailraft.gateway.common.spool import SpoolBudget
@@ -108,6 +112,7 @@ async def site(node: str) -> AsyncIterator[Site]:
         yield site
         for outbox in site.outboxes:
             await outbox.queue.stop(0)
+            outbox.close()
 
 
 async def test_large_message_is_sent_unchanged(
@@ -211,6 +216,7 @@ async def test_extensions_are_requested_only_where_needed(site: Site) -> None:
         'RCPT TO:<"ü >"@example.com>',
     ]
     site.relay.extensions = ()
+    site.relay.connections[-1].close()  # Only a new session learns of the change.
     await site.enqueue(international, return_path="")
     await wait_until(site.is_empty)
     [stored] = await site.read_inbox()
@@ -371,6 +377,22 @@ async def test_flush_ends_the_backoff(site: Site, caplog: pytest.LogCaptureFixtu
     await wait_until(is_deferred)
     assert "450 <*@example.com>: later" in caplog.text
     assert await admin.flush_entry(site.client, (await site.list_entries())[0])
+    await wait_until(site.is_empty)
+    assert site.relay.messages == [HEADER]
+
+
+async def test_mail_of_a_suspended_domain_waits(site: Site) -> None:
+    """A queued redirect passes the same check as a submission, and leaves after the suspension."""
+    outbox = site.add_gateway(backoff_max_s=0.05)
+    active = DomainTable.coerce(["example.org"])
+    record = DomainRecord("example.org", suspended=True)
+    suspended = replace(active, records={record.name: record})
+    outbox.check.senders = SenderRules(site.client, AddressResolver(site.client, suspended))
+    await site.enqueue()
+    outbox.queue.start()
+    await wait_until(lambda: site.count("deferred") + site.count("done"))
+    assert site.relay.commands == []
+    outbox.check.senders = SenderRules(site.client, AddressResolver(site.client, active))
     await wait_until(site.is_empty)
     assert site.relay.messages == [HEADER]
 

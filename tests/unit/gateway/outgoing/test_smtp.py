@@ -18,11 +18,10 @@ from aiosmtplib.protocol import SMTPProtocol
 from host_certificates import write_certificate
 from mailraft.cluster.process.settings.gateway.relay import SmtpRelaySettings
 from mailraft.cluster.process.smtp_relay import load_smtp_relay
-from mailraft.gateway.outgoing.smtp import SmtpEnvelope, SmtpRelay
+from mailraft.gateway.outgoing.smtp import SmtpRelay
 from mailraft.gateway.queue.handler import ServiceAccessError, ServiceDownError
 from scripted_relay import ScriptedRelay, run_relay, wait_until
 
-ENVELOPE = SmtpEnvelope("", "carol@example.com", 0, is_8bit=False, needs_smtputf8=False)
 PASSWORD = "pässword"  # noqa: S105
 LOGIN = "AUTH PLAIN " + base64.b64encode(f"\0gateway\0{PASSWORD}".encode()).decode()
 CHUNK = (b"x" * 1_022 + b"\r\n") * 1_024
@@ -34,14 +33,23 @@ async def generate_chunks() -> AsyncIterator[bytes]:
         yield CHUNK
 
 
+async def submit_message(relay: SmtpRelay) -> str:
+    """Send a message in a session of its own, and return the last reply."""
+    session = await relay.open("mx")
+    try:
+        await session.begin("", 0, is_8bit=False, needs_smtputf8=False)
+        await session.add_recipient("carol@example.com")
+        return str(await session.send_data(generate_chunks(), lambda: None))
+    finally:
+        session.close()
+
+
 def test_submission_works_with_uvloop() -> None:
     """The flow control works with the transports of uvloop, and the session ends with QUIT."""
 
     async def submit() -> None:
         async with run_relay() as relay:
-            reply = await SmtpRelay(relay.address).submit(
-                "mx", ENVELOPE, generate_chunks(), lambda: None
-            )
+            reply = await submit_message(SmtpRelay(relay.address))
             assert (reply, relay.messages == [CHUNK * 8]) == ("250 queued", True)
             await wait_until(lambda: relay.commands[-1] == "QUIT")
 
@@ -54,12 +62,10 @@ async def test_unusable_relay_is_a_temporary_failure() -> None:
         closed.bind(("127.0.0.1", 0))
         unreachable = SmtpRelay(f"127.0.0.1:{closed.getsockname()[1]}")
         with pytest.raises(ServiceDownError, match="cannot connect"):
-            await unreachable.submit("mx", ENVELOPE, generate_chunks(), lambda: None)
+            await submit_message(unreachable)
     async with run_relay() as relay:
         with pytest.raises(ServiceDownError, match="STARTTLS"):
-            await SmtpRelay(relay.address, starttls=True).submit(
-                "mx", ENVELOPE, generate_chunks(), lambda: None
-            )
+            await submit_message(SmtpRelay(relay.address, starttls=True))
         assert not [each for each in relay.commands if each.startswith("MAIL")]
 
 
@@ -86,7 +92,7 @@ async def submit_and_disconnect(client: SmtpRelay) -> str:
     original = SMTPProtocol.connection_lost
     with patch.object(SMTPProtocol, "connection_lost", autospec=True, side_effect=original) as lost:
         try:
-            return await client.submit("mx", ENVELOPE, generate_chunks(), lambda: None)
+            return await submit_message(client)
         finally:
             loop = asyncio.get_running_loop()
             await wait_until(lambda: any(c.args[0]._loop is loop for c in lost.call_args_list))

@@ -1,0 +1,42 @@
+"""Collects what one attempt to transmit a message has achieved for each recipient."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import replace
+
+from mailraft.accounts.submissions import records
+from mailraft.accounts.submissions.records import RecipientRecord, RecipientState
+from mailraft.gateway.outgoing.smtp import SmtpReply
+
+
+class AttemptResults:
+    """The results of one attempt by address, and the SMTP replies from which they stem."""
+
+    def __init__(self) -> None:
+        self.results: dict[str, RecipientRecord] = {}
+        self.replies: dict[str, SmtpReply] = {}
+
+    def add(
+        self, addresses: Iterable[str], state: RecipientState, status_code: str, detail: str
+    ) -> None:
+        """Note the result for some recipients, unless they already have one."""
+        result = records.build_status("", state, status_code, detail)
+        for address in addresses:
+            self.results.setdefault(address, replace(result, address=address))
+
+    def add_reply(
+        self,
+        addresses: list[str],
+        reply: SmtpReply,
+        success: RecipientState = RecipientState.RELAYED,
+    ) -> None:
+        """Note the final SMTP reply for some recipients."""
+        failure = RecipientState.FAILED if reply.is_permanent else RecipientState.DEFERRED
+        self.replies.update(dict.fromkeys(addresses, reply))
+        self.add(
+            addresses, success if reply.is_positive else failure, reply.status_code, str(reply)
+        )
+
+    async def store_sent(self) -> None:
+        """Store who has the mail so far. The results of a single recipient need no such step."""

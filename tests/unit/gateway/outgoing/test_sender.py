@@ -1,0 +1,150 @@
+"""Tests of the reuse of connections, of the relay's limits, and of the check before sending."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import time
+from collections.abc import AsyncIterator
+from contextlib import AsyncExitStack
+from pathlib import Path
+
+import pytest
+
+from mailraft.cluster.process.settings.gateway.relay import SmtpRelaySettings
+from mailraft.cluster.process.smtp_relay import load_smtp_relay
+from mailraft.gateway.outgoing import session_cache, throttle
+from mailraft.gateway.outgoing.release import SUBMISSION_POLICY
+from mailraft.gateway.outgoing.sender import RelaySender
+from mailraft.gateway.outgoing.smtp import RelayBusyError, SmtpRelay
+from mailraft.gateway.outgoing.throttle import RelayThrottle
+from mailraft.gateway.queue.handler import QueuePolicy, TemporaryError
+from released_mail import CAROL, ReleaseSite, run_release_site
+from scripted_relay import run_relay, wait_until
+
+RELAYED = "RELAYED 2.0.0"
+
+
+@pytest.fixture
+async def site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[ReleaseSite]:
+    """Yield a site without gateways, whose idle sessions outlast any pause of the test."""
+    monkeypatch.setattr(session_cache, "IDLE_MAX_S", 3_600)
+    async with run_release_site(tmp_path) as running:
+        yield running
+
+
+async def send_one(site: ReleaseSite) -> str:
+    """Send a mail, and return its status once it has left the queue."""
+    sent = await site.send(CAROL)
+    await site.wait_for_queue()
+    [status] = await site.read_status(sent)
+    return status
+
+
+async def test_connection_is_reused_within_its_limits(
+    site: ReleaseSite, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """An unfinished transaction is reset, and a session ends when it is used up or idle."""
+    await site.start_gateway(limits={"messages_per_connection": 3})
+    site.relay.replies = {"RCPT": ["550 5.1.1 unknown"]}
+    assert [await send_one(site) for _ in range(3)] == ["FAILED 5.1.1", RELAYED, RELAYED]
+    await wait_until(lambda: site.list_commands("QUIT"))
+    commands = " ".join(each[:4] for each in site.relay.commands)
+    assert commands == "EHLO MAIL RCPT RSET MAIL RCPT DATA MAIL RCPT DATA QUIT"
+    monkeypatch.setattr(session_cache, "IDLE_MAX_S", 0.01)
+    await send_one(site)
+    await wait_until(lambda: len(site.list_commands("QUIT")) == 2)
+
+
+async def test_session_that_the_relay_has_ended_is_replaced(site: ReleaseSite) -> None:
+    """The mail goes out once and in its first attempt, however the relay has ended the session."""
+    await site.start_gateway()
+    await send_one(site)
+    site.relay.connections[-1].write(b"421 4.4.2 timeout exceeded\r\n")
+    site.relay.connections[-1].close()
+    assert await send_one(site) == RELAYED
+    site.relay.replies = {"MAIL": ["421 too many messages in this connection"]}
+    assert await send_one(site) == RELAYED
+    gate = site.relay.gates["MAIL"] = asyncio.Event()
+    sending = asyncio.create_task(send_one(site))
+    await wait_until(lambda: site.relay.waiting)
+    site.relay.connections[-1].close()
+    gate.set()
+    assert await sending == RELAYED
+    assert len(site.relay.connections) == 4
+    assert len(site.relay.messages) == len(set(site.relay.messages)) == 4
+
+
+async def test_lost_reply_in_a_reused_session_is_not_repeated_at_once(site: ReleaseSite) -> None:
+    """Once the relay may have the message, only the queue retries it, and reports the risk."""
+    await site.start_gateway()
+    await send_one(site)
+    site.relay.gates["."] = asyncio.Event()
+    await site.send(CAROL)
+    await wait_until(lambda: site.relay.waiting)
+    site.relay.connections[-1].close()
+    await site.wait_for_queue("deferred")
+    assert "may be sent more than once" in (await site.list_entries())[0].entry.last_error
+    assert len(site.relay.connections) == 1
+
+
+async def test_concurrency_limits_the_connections(site: ReleaseSite) -> None:
+    """A backlog passes through as few connections as the relay allows."""
+    await site.start_gateway(limits={"concurrency": 1}, concurrency=100)
+    gate = site.relay.gates["."] = asyncio.Event()
+    for _ in range(4):
+        await site.send(CAROL)
+    await site.wait_for_queue(*["active"] * 4)
+    gate.set()
+    await site.wait_for_queue()
+    assert (len(site.relay.connections), len(site.relay.messages)) == (1, 4)
+
+
+async def test_transactions_keep_to_the_rate() -> None:
+    """Concurrent transactions start no closer together than the rate allows."""
+    limiter = RelayThrottle(8, 100)
+    starts_s = []
+
+    async def start() -> None:
+        async with limiter.hold():
+            starts_s.append(time.monotonic())
+
+    first_s = time.monotonic()
+    await asyncio.gather(*(start() for _ in range(5)))
+    assert all(each >= first_s + 0.01 * n for n, each in zip(itertools.count(), starts_s))
+
+
+async def test_reply_421_slows_the_gateway_down(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Concurrent refusals count once, further mail has to wait, and successes undo the effect."""
+    limiter = RelayThrottle(4, 0)
+    async with run_relay() as relay:
+        relay.replies = {"CONNECT": ["421 too many connections"]}
+        with pytest.raises(RelayBusyError):
+            async with limiter.hold(), limiter.hold(), limiter.hold(), limiter.hold():
+                await SmtpRelay(relay.address).open("mx")
+    assert (limiter.concurrency, limiter.delay_s) == (2, throttle.DELAY_MIN_S)
+    async with AsyncExitStack() as stack:
+        await stack.enter_async_context(limiter.hold())
+        await stack.enter_async_context(limiter.hold())
+        with monkeypatch.context() as patch:
+            patch.setattr(throttle, "WAIT_MAX_S", 0.05)
+            with pytest.raises(TemporaryError, match="busy"):
+                await stack.enter_async_context(limiter.hold())
+    for _ in range(20):
+        async with limiter.hold():
+            pass
+    assert (limiter.concurrency, limiter.delay_s) == (4, 0)
+
+
+@pytest.mark.parametrize(
+    ("settings", "workers"),
+    [({}, [16, 8]), ({"concurrency": 1}, [1, 1]), ({"messages_per_s": 0.2}, [2, 2])],
+)
+def test_settings_decide_the_number_of_workers(settings: dict, workers: list[int]) -> None:
+    """The defaults are those of version 0.7.0, and a slow relay has little mail claimed for it."""
+    values = {f"smtp_relay_{name}": value for name, value in settings.items()}
+    relay = load_smtp_relay(SmtpRelaySettings(insecure=True, smtp_relay="127.0.0.1:25", **values))
+    assert relay == SmtpRelay("127.0.0.1:25", **settings)
+    sender = RelaySender(relay, "mx")
+    policies = map(sender.scale_policy, (SUBMISSION_POLICY, QueuePolicy()))
+    assert [each.concurrency for each in policies] == workers
