@@ -288,6 +288,8 @@ def to_message_ids(messages: Sequence[str]) -> common_pb2.MessageIds:
 
 def to_object_types(types: Sequence[ObjectType]) -> list[common_pb2.ObjectType.ValueType]:
     """Convert object types to their protobuf values. An empty list stands for all types."""
+    # Callers pass `list(ObjectType)` to the calls for one account, which refuse SUBMISSION.
+    types = [each for each in types if each != ObjectType.SUBMISSION] or types
     return [common_pb2.ObjectType.ValueType(each) for each in types]
 
 

@@ -24,6 +24,7 @@ class PutDocument:
     due_time_ms: int = 0
     if_etag: str | None = None
     if_absent: bool = False
+    submission_changes: document_pb2.SubmissionChanges | None = None  # Only gateways need this.
 
 
 @dataclass(frozen=True, slots=True)
@@ -35,6 +36,7 @@ class UpdateDocument:
     expire_time_ms: int | None = None
     due_time_ms: int | None = None
     if_etag: str | None = None
+    submission_changes: document_pb2.SubmissionChanges | None = None  # See PutDocument.
 
 
 @dataclass(frozen=True, slots=True)
@@ -93,4 +95,6 @@ def _build_change(change: DocumentChange) -> document_pb2.DocumentChange:
         if change.if_etag is not None:
             raise ValueError(f"the change to {change.name!r} has both if_etag and if_absent")
         built.if_absent = True
+    if isinstance(change, PutDocument | UpdateDocument) and change.submission_changes is not None:
+        built.submission_changes.CopyFrom(change.submission_changes)
     return built

@@ -16,7 +16,7 @@ class ChangeKind(enum.IntEnum):
 
 
 class ChangeCause(enum.IntEnum):
-    """Why a message has changed. The API reference describes each cause."""
+    """Why a message or a submission has changed. The API reference describes each cause."""
 
     UNSPECIFIED = change_pb2.CHANGE_CAUSE_UNSPECIFIED
     DELIVERED = change_pb2.CHANGE_CAUSE_DELIVERED
@@ -34,3 +34,10 @@ class ChangeCause(enum.IntEnum):
     EXPIRED = change_pb2.CHANGE_CAUSE_EXPIRED
     MAILBOX_DELETED = change_pb2.CHANGE_CAUSE_MAILBOX_DELETED
     THREAD_MERGED = change_pb2.CHANGE_CAUSE_THREAD_MERGED
+    SUBMISSION_RELAYED = change_pb2.CHANGE_CAUSE_SUBMISSION_RELAYED
+    SUBMISSION_DELIVERED = change_pb2.CHANGE_CAUSE_SUBMISSION_DELIVERED
+    SUBMISSION_DEFERRED = change_pb2.CHANGE_CAUSE_SUBMISSION_DEFERRED
+    SUBMISSION_FAILED = change_pb2.CHANGE_CAUSE_SUBMISSION_FAILED
+    SUBMISSION_EXPIRED = change_pb2.CHANGE_CAUSE_SUBMISSION_EXPIRED
+    SUBMISSION_COMPLAINT = change_pb2.CHANGE_CAUSE_SUBMISSION_COMPLAINT
+    SUBMISSION_CANCELLED = change_pb2.CHANGE_CAUSE_SUBMISSION_CANCELLED

@@ -116,6 +116,7 @@ class ObjectType(enum.IntEnum):
     MESSAGE = common_pb2.OBJECT_TYPE_MESSAGE
     THREAD = common_pb2.OBJECT_TYPE_THREAD
     DOCUMENT = common_pb2.OBJECT_TYPE_DOCUMENT  # It is reported only if `types` names it.
+    SUBMISSION = common_pb2.OBJECT_TYPE_SUBMISSION  # Only watch_feed reports it, on request.
 
 
 class ReadLevel(TypedDict, total=False):

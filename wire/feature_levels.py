@@ -153,6 +153,8 @@ CERTIFICATE_REVOCATION = 7
 UPLOAD_EVICTION = 7
 # The collections of mailraft's own documents do not count towards the limit of an account.
 RESERVED_COLLECTIONS = 7
+# Submissions can have labels, and the feed records what became of them.
+SUBMISSION_EVENTS = 7
 # This table maps each feature level to the release that introduced it.
 VERSIONS = MappingProxyType(
     {1: "0.2.0", 2: "0.3.0", 3: "0.4.0", 4: "0.5.0", 5: "0.6.0", 6: "0.7.0", 7: "0.8.0"}
@@ -294,6 +296,8 @@ GATED: Mapping[str, int] = MappingProxyType(
         "mailraft.internal.v1.ClockRecord.next_feed_sequence": FEED,
         "mailraft.internal.v1.FeedHeadRecord": FEED,
         "mailraft.internal.v1.FeedRecord": FEED,
+        "mailraft.internal.v1.FeedRecord.submission_changes": SUBMISSION_EVENTS,
+        "mailraft.internal.v1.DocumentChange.submission_changes": SUBMISSION_EVENTS,
         "mailraft.internal.v1.FeedMailboxRecord": FEED,
         "mailraft.internal.v1.Append.ignore_quota": IGNORE_QUOTA,
         "mailraft.internal.v1.Append.quota_grace_bytes": QUOTA_GRACE,

@@ -7,7 +7,7 @@ from collections.abc import Collection
 import xxhash
 
 from mailraft.v1 import change_pb2, common_pb2, feed_pb2
-from mailraft.wire import errors, limits, name_search
+from mailraft.wire import errors, feature_levels, limits, name_search, submission_events
 from mailraft.wire.server import account_scope
 
 HEARTBEAT_S = 5.0
@@ -20,6 +20,7 @@ _TYPES = (
     common_pb2.OBJECT_TYPE_ACCOUNT,
     common_pb2.OBJECT_TYPE_MAILBOX,
     common_pb2.OBJECT_TYPE_MESSAGE,
+    common_pb2.OBJECT_TYPE_SUBMISSION,
 )
 
 
@@ -51,6 +52,16 @@ class EventFilter:
         )
         self._account_ids = frozenset(map(self._parse_account_id, requested.account_ids))
         self._domains = frozenset(map(self._parse_domain, requested.domains))
+        # Consumers that were written for 0.7.0 do not expect these events.
+        names_cause = not self._causes.isdisjoint(submission_events.CAUSES)
+        self.includes_submissions = names_cause or common_pb2.OBJECT_TYPE_SUBMISSION in self._types
+
+    @property
+    def required_level(self) -> int:
+        """The feature level from which shards record all events that the filter asks for."""
+        if self.includes_submissions:
+            return feature_levels.SUBMISSION_EVENTS
+        return feature_levels.FEED
 
     def compute_digest(self) -> int:
         """Return a 64-bit hash that ignores the order of the values, or 0 for an empty filter."""

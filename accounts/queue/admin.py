@@ -141,7 +141,8 @@ async def delete_entry(client: AsyncClient, listed: ListedEntry) -> bool:
         found = client.list_documents(
             ref.account_id, mark.name, consistency=Consistency.LINEARIZABLE
         )
-        if mark.name in [each.name async for each in found]:
+        # A record that has an expiry time has no pending recipient.
+        if mark.name in [each.name async for each in found if not each.expire_time_ms]:
             changes.append(mark)
     changes.append(DeleteDocument(ref.name, if_etag=listed.etag))
     return await _write_unless_changed(client, ref, changes)

@@ -24,7 +24,7 @@ from mailraft.accounts.queue.entries import (
     EntryRef,
     now_ms,
 )
-from mailraft.accounts.submissions import batches, history, records, status
+from mailraft.accounts.submissions import batches, events, history, records, status
 from mailraft.accounts.submissions.access import AccountAccess, call_store
 from mailraft.accounts.submissions.attachments import collect_chunks
 from mailraft.accounts.submissions.authorship import find_authorship
@@ -51,9 +51,11 @@ from mailraft.client.documents import build_changes
 from mailraft.v1 import change_pb2, common_pb2, delivery_pb2, document_pb2
 from mailraft.v1 import submission_pb2 as pb
 from mailraft.v1.compose_pb2 import MessageFields
+from mailraft.wire import feature_levels
 from mailraft.wire.request_ids import check_request_id
 from mailraft.wire.server.account_scope import ALL, AccountScope
 from mailraft.wire.server.serialized import encode_tag
+from mailraft.wire.submission_events import check_labels
 from mailraft.wire.submissions import is_load_test_account
 from mailraft.wire.varints import encode_varint
 
@@ -105,6 +107,8 @@ class Submitter:
         message and marks its original, so no message is stored or changed.
         """
         _check_request(request)
+        if request.labels:  # A gateway of 0.7.0 would drop them when it stores a status.
+            await self._client._require_feature_level(feature_levels.SUBMISSION_EVENTS, {})
         # If a whole burst advanced in step, all of its calls would miss their deadline together.
         slots = self._slots.setdefault(request.account_id, asyncio.Semaphore(CONCURRENT_SENDS_MAX))
         async with slots:
@@ -177,6 +181,7 @@ class Submitter:
             send_at_ms=request.send_time_ms,
             delegate_id=delegate.account_id,
             delegate_incarnation=delegate.incarnation,
+            labels=dict(request.labels),
         )
         rules = SenderRules(access.store, self._resolver)
         try:
@@ -319,7 +324,8 @@ class Submitter:
         counter = self._get_counter(access)
         kind = SUBMIT_KIND if self._uses_relay(access) else LOCAL_SUBMIT_KIND
         ref = EntryRef(access.account_id, access.account.incarnation, kind, record.submission_id)
-        changes: list[DocumentChange] = [records.build_put(record), records.build_index_put(record)]
+        changes: list[DocumentChange] = [events.build_status_put(record, None)]
+        changes.append(records.build_index_put(record))
         batch_put = batches.build_put(record)
         changes.append(batch_put)
         changes += await prepare_entry(access.store, ref, record, message)
@@ -357,6 +363,7 @@ async def _write(
 
 def _check_request(request: pb.SendMessageRequest) -> None:
     check_request_id(request.request_id)
+    check_labels(request.labels, "labels")
     problems = {}
     source = request.WhichOneof("source")
     if source is None:

@@ -11,12 +11,12 @@ from functools import partial
 
 from mailraft.accounts.conflicts import retry_on_conflict
 from mailraft.accounts.queue.entries import QueueEntry, build_removal
-from mailraft.accounts.submissions import status
+from mailraft.accounts.submissions import events, status
 from mailraft.accounts.submissions.access import AccountAccess, call_store
 from mailraft.accounts.submissions.copies import find_copy, unmark_original
 from mailraft.accounts.submissions.draft_envelopes import ENVELOPE_KEYWORD, differs_from_header
 from mailraft.accounts.submissions.drafts import DRAFT_KEYWORDS
-from mailraft.accounts.submissions.records import RecipientState, SubmissionRecord, build_put
+from mailraft.accounts.submissions.records import RecipientState, SubmissionRecord
 from mailraft.client import AsyncClient, MailboxRole, errors
 from mailraft.client.documents import build_changes
 from mailraft.client.ids import request_ids
@@ -56,17 +56,16 @@ async def _cancel(
     # Even an attempt that has failed or expired may have transmitted the mail.
     if entry.attempts or states != {RecipientState.QUEUED}:
         raise errors.SubmissionStartedError
-    record = record.finish(RecipientState.CANCELLED)
+    cancelled = record.finish(RecipientState.CANCELLED)
+    put = events.build_status_put(cancelled, record)
     write = document_pb2.WriteDocumentsRequest(
         account_id=access.account_id,
         request_id=request_ids.next(),  # The etags make the write happen once.
         write_options=options,
-        changes=build_changes(
-            [build_put(record), *build_removal(ref, entry.chunks, document.etag)]
-        ),
+        changes=build_changes([put, *build_removal(ref, entry.chunks, document.etag)]),
     )
-    response = await _write_with_draft(access, record, write)
-    submission = await status.describe(access, record)
+    response = await _write_with_draft(access, cancelled, write)
+    submission = await status.describe(access, cancelled)
     return pb.CancelSubmissionResponse(
         state=response.state, served=response.served, submission=submission
     )

@@ -11,13 +11,13 @@ import hashlib
 import json
 import re
 from collections.abc import Collection, Mapping
-from dataclasses import asdict, dataclass, fields, replace
+from dataclasses import asdict, dataclass, field, fields, replace
 from typing import Any, Final
 
 from mailraft.accounts.queue.entries import now_ms
 from mailraft.client import AsyncClient, Consistency, PutDocument, UpdateDocument, errors
 from mailraft.mime.status_codes import is_permanent
-from mailraft.v1 import document_pb2
+from mailraft.v1 import change_pb2, document_pb2
 from mailraft.wire.submissions import PREFIX
 
 COLLECTION: Final = PREFIX.removesuffix("/")
@@ -88,6 +88,7 @@ class SubmissionRecord:
     email_id: str = ""
     email_incarnation: str = ""  # In any other incarnation, email_id names another message.
     complaint_ms: int = 0  # This is the time of the first complaint by anybody, or 0.
+    labels: Mapping[str, str] = field(default_factory=dict)
     etag: str = ""
 
     @property
@@ -166,12 +167,17 @@ def hash_message_id(message_id: str) -> str:
 
 
 def build_put(record: SubmissionRecord) -> PutDocument:
-    """Return the change that stores a record, unless another writer has stored it meanwhile."""
+    """Return the change that stores a record, unless another writer has stored it meanwhile.
+
+    The feed does not report it. For a new status, use `events.build_status_put`.
+    """
     members = asdict(record)
     del members["etag"]
     for each in (members, *members["recipients"]):
         if not each["complaint_ms"]:  # Few records have a complaint.
             del each["complaint_ms"]
+    if not record.labels:
+        del members["labels"]
     return PutDocument(
         RECORDS_PREFIX + record.submission_id,
         _encode_json(members),
@@ -186,9 +192,15 @@ def build_deletion_mark(submission_id: str) -> UpdateDocument:
     """Return the change that cancels the pending recipients when their queue entry is deleted.
 
     The web process may neither read nor replace a record. The mark is therefore an expiry time,
-    which a pending record has in no other case.
+    which a pending record has in no other case, and its event names no recipient.
     """
-    return UpdateDocument(RECORDS_PREFIX + submission_id, expire_time_ms=now_ms() + LIFETIME_MS)
+    events = document_pb2.SubmissionChanges(submission_id=submission_id)
+    events.changes.add(cause=change_pb2.CHANGE_CAUSE_SUBMISSION_CANCELLED)
+    return UpdateDocument(
+        RECORDS_PREFIX + submission_id,
+        expire_time_ms=now_ms() + LIFETIME_MS,
+        submission_changes=events,
+    )
 
 
 def build_index_put(record: SubmissionRecord) -> PutDocument:

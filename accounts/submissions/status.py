@@ -5,11 +5,13 @@ from __future__ import annotations
 import asyncio
 from typing import Final, NamedTuple
 
+from mailraft.accounts.addresses.delimiter import DEFAULT_DELIMITER, RecipientDelimiter
 from mailraft.accounts.queue.entries import SUBMISSION_KINDS, EntryRef
 from mailraft.accounts.submissions import records
 from mailraft.accounts.submissions.access import AccountAccess, call_store
 from mailraft.accounts.submissions.copies import find_copy
-from mailraft.accounts.submissions.records import RecipientState, SubmissionRecord
+from mailraft.accounts.submissions.records import RecipientRecord, RecipientState, SubmissionRecord
+from mailraft.accounts.submissions.reports import find_by_report
 from mailraft.client import AsyncClient, Consistency, MailboxRole, MessageView, errors
 from mailraft.v1 import common_pb2, document_pb2
 from mailraft.v1 import submission_pb2 as pb
@@ -79,18 +81,23 @@ def format_record(record: SubmissionRecord) -> pb.Submission:
         send_time_ms=record.release_ms,
         delegate_account_id=record.delegate_id,
         complaint_time_ms=record.complaint_ms,
+        labels=record.labels,
     )
-    for each in record.recipients:
-        submission.recipients.add(
-            email=each.address,
-            state=_STATES[each.state],
-            status_code=each.status_code,
-            detail=each.detail,
-            update_time_ms=each.time_ms or record.created_ms,
-            permanent_failure=each.has_failed_permanently,
-            complaint_time_ms=each.complaint_ms,
-        )
+    submission.recipients.extend(format_recipient(each, record) for each in record.recipients)
     return submission
+
+
+def format_recipient(recipient: RecipientRecord, record: SubmissionRecord) -> pb.RecipientStatus:
+    """Return the status of one recipient of a submission as the API reports it."""
+    return pb.RecipientStatus(
+        email=recipient.address,
+        state=_STATES[recipient.state],
+        status_code=recipient.status_code,
+        detail=recipient.detail,
+        update_time_ms=recipient.time_ms or record.created_ms,
+        permanent_failure=recipient.has_failed_permanently,
+        complaint_time_ms=recipient.complaint_ms,
+    )
 
 
 async def describe(access: AccountAccess, record: SubmissionRecord) -> pb.Submission:
@@ -109,9 +116,11 @@ async def describe(access: AccountAccess, record: SubmissionRecord) -> pb.Submis
 
 
 async def get_submission(
-    client: AsyncClient, request: pb.GetSubmissionRequest
+    client: AsyncClient,
+    request: pb.GetSubmissionRequest,
+    delimiter: RecipientDelimiter = DEFAULT_DELIMITER,
 ) -> pb.GetSubmissionResponse:
-    """Return the submission that has an ID, or that belongs to a stored message."""
+    """Return the submission that has an ID, or that belongs to a Sent copy or a report."""
     if not request.HasField("key"):
         raise errors.BadFieldError(fields={"key": "either submission_id or message_id must be set"})
     access = await AccountAccess.open(client, request.account_id, request.read_options)
@@ -125,6 +134,7 @@ async def get_submission(
         )
         header_id = message.derived.envelope.message_id
         record = await records.find_by_message_id(access.store, access.account_id, header_id)
+        record = record or await find_by_report(access, message, delimiter)
         submission_id = record.submission_id if record else ""
     stored = await read_visible(access, submission_id)
     submission = await describe(access, stored.record)

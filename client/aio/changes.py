@@ -148,6 +148,8 @@ class ChangeCalls(ClientBase):
 
         An event must match every list that is not empty, where `account_ids` and `domains` count as
         one list. `partition_count` consumers, numbered by `partition`, share the accounts.
+        What became of sent mail is reported only if `types` has SUBMISSION, or `causes` one of the
+        SUBMISSION_ causes. That requires feature level 7.
 
         Raises StateTooOldError if the caller must resynchronize, and BadFieldError for a damaged
         cursor or for that of another filter or partition. Requires feature level 6.
@@ -158,7 +160,7 @@ class ChangeCalls(ClientBase):
         event_filter = feed_pb2.FeedFilter(
             causes=map(change_pb2.ChangeCause.ValueType, causes),
             kinds=map(change_pb2.ChangeKind.ValueType, kinds),
-            types=calls.to_object_types(types),
+            types=map(common_pb2.ObjectType.ValueType, types),
             account_ids=account_ids,
             domains=domains,
             mailbox_roles=map(common_pb2.MailboxRole.ValueType, mailbox_roles),

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Sequence
+from collections.abc import AsyncGenerator, Mapping, Sequence
 from datetime import datetime
 from typing import Unpack
 
@@ -11,6 +11,7 @@ from mailraft.client.aio.base import ClientBase
 from mailraft.client.composing import ComposeArgs, build_fields, choose_deadline_s
 from mailraft.client.options import ReadArgs, WriteArgs
 from mailraft.v1 import submission_pb2 as pb
+from mailraft.wire import feature_levels
 
 
 class SubmissionCalls(ClientBase):
@@ -26,6 +27,7 @@ class SubmissionCalls(ClientBase):
         mail_from: str = "",
         rcpt_to: Sequence[str] = (),
         send_at: datetime | None = None,
+        labels: Mapping[str, str] | None = None,
         **args: Unpack[ComposeArgs],
     ) -> pb.Submission:
         """Store a message in Sent, queue it, and return its submission.
@@ -33,6 +35,7 @@ class SubmissionCalls(ClientBase):
         The message is one of `raw`, an uploaded `blob_id`, a `draft_id`, or keywords such as `to`,
         `subject` and `text`. `mail_from` and `rcpt_to` override the envelope that the header
         implies. `send_at` schedules the message, and is taken as local time if it is naive.
+        `labels` are the caller's own data, which the submission and its events in the feed return.
 
         Raises SenderNotAllowedError, RateLimitedError, RelayNotConfiguredError or OverQuotaError.
         """
@@ -46,7 +49,10 @@ class SubmissionCalls(ClientBase):
             rcpt_to=calls.require_list(rcpt_to, "rcpt_to"),
             send_time_ms=calls.to_time_ms(send_at),
             replace_draft_id=args.get("replace_draft_id", ""),
+            labels=labels,
         )
+        if labels:
+            await self._require_feature_level(feature_levels.SUBMISSION_EVENTS, args)
         if raw is not None:
             request.raw = raw
         elif blob_id is not None:
@@ -79,8 +85,9 @@ class SubmissionCalls(ClientBase):
         message_id: str = "",
         **args: Unpack[ReadArgs],
     ) -> pb.Submission:
-        """Return a submission by its id or by that of its Sent copy, with each recipient's status.
+        """Return a submission with the status of each recipient.
 
+        `message_id` is the id of its Sent copy, or of a bounce or a complaint about it.
         Raises SubmissionNotFoundError.
         """
         if bool(submission_id) == bool(message_id):

@@ -20,10 +20,8 @@ from mailraft.accounts.conflicts import retry_on_conflict
 from mailraft.accounts.queue.entries import SUBMIT_KIND, EntryRef, is_claimed, now_ms
 from mailraft.accounts.retry import write_once
 from mailraft.accounts.shares.senders import list_delegated_senders
-from mailraft.accounts.submissions import records
-from mailraft.accounts.submissions.batches import find_batch
+from mailraft.accounts.submissions import events, records, reports
 from mailraft.accounts.submissions.records import RecipientRecord, RecipientState, SubmissionRecord
-from mailraft.accounts.submissions.return_paths import parse_return_path
 from mailraft.client import AsyncClient, Consistency, errors
 from mailraft.gateway.common.metrics import GatewayMetrics
 from mailraft.gateway.common.spool import SpooledMessage, SpoolExtent
@@ -37,7 +35,6 @@ from mailraft.wire.addresses import fold
 
 log = logging.getLogger(__name__)
 
-REPORT_MAX_BYTES: Final = 1024 * 1024  # The rest of a longer report is the returned message.
 ACCOUNTS_MAX: Final = 1_024
 ADDRESSES_MAX: Final = 64  # A report has one recipient, but the MTA may have expanded an alias.
 _CONCURRENT_READS: Final = 16
@@ -74,7 +71,7 @@ class BounceMatcher:
         accepted = [each for each in recipients if not each.refusal]
         if not any(map(_may_have_submissions, accepted)):
             return
-        beginning = SpooledMessage([data]).read(0, REPORT_MAX_BYTES)
+        beginning = SpooledMessage([data]).read(0, reports.REPORT_MAX_BYTES)
         try:
             report = await asyncio.to_thread(
                 parse_status_notification, beginning, has_null_sender=has_null_sender
@@ -85,34 +82,14 @@ class BounceMatcher:
             return
         if report is None:
             return
+        addresses = [each.path.original_recipient for each in accepted]
+        addresses += [each.path.address for each in accepted]
         try:
-            for candidate in self._list_candidates(report, accepted):
+            for candidate in reports.list_candidates(report, addresses, self._addresses.delimiter):
                 if await self._apply_report(candidate, accepted):
                     break
         except _PERMANENT_ERRORS as error:
             log.warning("a delivery report was not matched with its submission: %s", error)
-
-    def _list_candidates(
-        self, report: StatusNotification, recipients: Sequence[ResolvedRecipient]
-    ) -> list[StatusNotification]:
-        """Return a report once for each way in which it may identify its submission.
-
-        `envelope_id` is the ID of a submission in each result, or else empty.
-        """
-        envelope_id = report.envelope_id.lower()
-        if records.is_submission_id(envelope_id):
-            return [report._replace(envelope_id=envelope_id)]
-        candidates = []
-        addresses = [each.path.original_recipient for each in recipients]
-        addresses += [each.path.address for each in recipients]
-        for address in addresses:
-            if submission_id := parse_return_path(address, self._addresses.delimiter):
-                candidates.append(report._replace(envelope_id=submission_id))
-                break
-        # A service's own address extension can look like the ID of a submission.
-        if report.message_id:
-            candidates.append(report._replace(envelope_id=""))
-        return candidates
 
     async def _apply_report(
         self, report: StatusNotification, recipients: Sequence[ResolvedRecipient]
@@ -168,10 +145,7 @@ class BounceMatcher:
         self, report: StatusNotification, account_id: str
     ) -> SubmissionRecord | None:
         try:
-            if report.envelope_id:
-                return await records.read_record(self._client, account_id, report.envelope_id)
-            addresses = _list_addresses(report)
-            return await find_batch(self._client, account_id, report.message_id, addresses)
+            return await reports.find_record(self._client, account_id, report)
         except (errors.AccountNotFoundError, errors.AccountNotAllowedError):
             return None
 
@@ -192,7 +166,7 @@ class BounceMatcher:
             updated, outcomes = _apply_results(report, record, is_sending=is_sending)
         if not outcomes:
             return
-        change = records.build_put(updated)
+        change = events.build_status_put(updated, record)
         await write_once(self._client.write_documents, account_id, [change])
         for outcome, count in outcomes.items():
             self._metrics.submission_recipients.labels(outcome).inc(count)
@@ -214,20 +188,13 @@ def _may_have_submissions(recipient: ResolvedRecipient) -> bool:
     return local.account.grants > 0 or records.COLLECTION in local.account.document_collections
 
 
-def _list_addresses(report: StatusNotification) -> set[str]:
-    """Return the folded addresses that a report names."""
-    addresses = {fold(each.original_address) for each in report.recipients}
-    addresses.update(fold(each.final_address) for each in report.recipients)
-    return addresses - {""}
-
-
 def _apply_complaint(
     report: StatusNotification, record: SubmissionRecord
 ) -> tuple[SubmissionRecord, Counter[str]]:
     """Return a record with a complaint, and the number of changes. A repetition changes nothing."""
     if all(each.state in _UNSENT_STATES for each in record.recipients):
         return record, Counter()
-    addresses = _list_addresses(report)
+    addresses = reports.list_addresses(report)
     if len(record.recipients) == 1:  # Many providers redact the address (RFC 6590).
         addresses = {fold(record.recipients[0].address)}
     time_ms = now_ms()

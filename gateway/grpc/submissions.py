@@ -49,7 +49,7 @@ class SubmissionServicer:
         self, request: pb.GetSubmissionRequest, _call: GatewayCall
     ) -> pb.GetSubmissionResponse:
         """Return the status of a submission."""
-        return await status.get_submission(self._client, request)
+        return await status.get_submission(self._client, request, self._resolver.delimiter)
 
     async def ListSubmissions(
         self, request: pb.ListSubmissionsRequest, _call: GatewayCall

@@ -16,7 +16,7 @@ from typing import Final
 
 from mailraft.accounts.conflicts import retry_on_conflict
 from mailraft.accounts.retry import write_once
-from mailraft.accounts.submissions import records
+from mailraft.accounts.submissions import events, records
 from mailraft.accounts.submissions.records import RecipientRecord, RecipientState, SubmissionRecord
 from mailraft.client import ChangeCause, NewMessage, errors
 from mailraft.gateway.common.metrics import GatewayMetrics
@@ -87,7 +87,7 @@ class ReleaseStatus(AttemptResults):
         if not applied:
             return
         record = replace(self.record, recipients=tuple(recipients))
-        changes = [records.build_put(record)]
+        changes = [events.build_status_put(record, self.record)]
         self._is_current = False
         if failures := [each for each in applied if each.state is RecipientState.FAILED]:
             await write_once(

@@ -37,9 +37,10 @@ def append(
     context: CommandContext,
     prefix: bytes,
     account: record_pb2.AccountRecord,
-    objects: Iterable[feed_pb2.FeedObject],
+    objects: Iterable[feed_pb2.FeedObject] = (),
+    submission_changes: bytes = b"",
 ) -> None:
-    """Record one change to an account, unless the feed is not started or `objects` is empty."""
+    """Record one change to an account, unless the feed is not started or the change is empty."""
     if not is_started(context.txn):
         return
     record = feed_pb2.FeedRecord(
@@ -51,8 +52,9 @@ def append(
         time_ms=context.now_ms,
         cause=context.cause,
         objects=objects,
+        submission_changes=submission_changes,
     )
-    if record.objects:
+    if record.objects or submission_changes:
         clock = context.txn.edit_or_create(keys.SHARD_CLOCK, record_pb2.ClockRecord)
         context.txn.put(keys.feed_record(clock.next_feed_sequence), record)
         clock.next_feed_sequence += 1

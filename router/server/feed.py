@@ -18,7 +18,7 @@ from mailraft.router.core.feed_cursor import FeedCursor, compute_partition_slots
 from mailraft.router.core.methods import get_method
 from mailraft.v1 import common_pb2
 from mailraft.v1 import feed_pb2 as pb
-from mailraft.wire import errors, feature_levels, feed
+from mailraft.wire import errors, feed
 from mailraft.wire.server import access
 
 START_TIMEOUT_S = 10.0
@@ -43,9 +43,10 @@ async def watch_feed(
     dispatcher: Dispatcher, request: pb.WatchFeedRequest
 ) -> AsyncGenerator[pb.WatchFeedResponse, None]:
     """Yield the responses of WatchFeed for the current caller."""
-    await dispatcher.nodes.require_feature_level(feature_levels.FEED)
+    event_filter = feed.EventFilter(request.filter, access.get_scope())
+    await dispatcher.nodes.require_feature_level(event_filter.required_level)
     topology = dispatcher.table.topology
-    digest = feed.EventFilter(request.filter, access.get_scope()).compute_digest()
+    digest = event_filter.compute_digest()
     slots = compute_partition_slots(request.partition, request.partition_count)
     cursor = FeedCursor.parse(request.cursor, topology.cluster_id, digest, slots)
     if len(cursor.positions) > len(topology.map.slots):

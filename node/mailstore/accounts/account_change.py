@@ -61,6 +61,7 @@ class AccountChange:
         "_previous_marks",
         "_previous_threads",
         "_removals",
+        "_submission_changes",
         "context",
         "former_roles",
         "modseq",
@@ -91,6 +92,7 @@ class AccountChange:
         self._previous_threads: dict[int, int] = {}
         self._previous_marks: dict[int, bool] = {}
         self._removals: dict[int, list[int]] = {}
+        self._submission_changes: list[bytes] = []
         self.former_roles: dict[int, int] = {}  # The roles of the mailboxes that are being cleared.
 
     def check_state(self, expected: command_pb2.AccountState) -> None:
@@ -196,6 +198,10 @@ class AccountChange:
     def record_document_change(self, name: str, change: record_pb2.ChangeKind.ValueType) -> None:
         self._changes[record_pb2.OBJECT_KIND_DOCUMENT, name] = change, 0
 
+    def record_submission_changes(self, serialized: bytes) -> None:
+        """Record for the feed what became of a submission whose document the command changes."""
+        self._submission_changes.append(serialized)
+
     @property
     def changed(self) -> bool:
         return bool(self._changes)
@@ -285,6 +291,9 @@ class AccountChange:
                 self.txn, self.prefix, change, self._removals, self.former_roles
             )
             feed_records.append(self.context, self.prefix, self.record, objects)
+            # A page of the feed ends only between records, so each submission has its own.
+            for each in self._submission_changes:
+                feed_records.append(self.context, self.prefix, self.record, submission_changes=each)
             if not self.record.trim_due_ms:
                 due_ms = self.context.now_ms + rules.CHANGES_KEPT_MS
                 self.record.trim_due_ms = due_ms

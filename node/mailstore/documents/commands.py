@@ -58,6 +58,8 @@ def apply_changes(
                 rows.write(change.name, stored, _update_times(account, stored, change), None)
             case command_pb2.DOCUMENT_OPERATION_DELETE if stored is not None:
                 rows.delete(change.name, stored)
+        if change.submission_changes:
+            account.record_submission_changes(change.submission_changes)
     reserved = get_reserved_collections(command.account_id, account.context.collections_level)
     # The limits apply to the result, so a full collection can replace one document with another.
     _check_limits(rows.list_collections(), reserved)

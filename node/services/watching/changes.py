@@ -217,7 +217,9 @@ def parse_kinds(types: Iterable[ApiObjectType], field: str) -> frozenset[changes
     requested = set(types)
     if not requested:
         return _DEFAULT_KINDS
-    if not requested <= set(common_pb2.ObjectType.values()) - {common_pb2.OBJECT_TYPE_UNSPECIFIED}:
+    if common_pb2.OBJECT_TYPE_SUBMISSION in requested:
+        raise validate.bad_field_error(field, "only WatchFeed reports submissions")
+    if not requested.issubset(_KINDS_BY_TYPE):
         raise validate.bad_field_error(field, "must contain only valid object types")
     return frozenset(_KINDS_BY_TYPE[each] for each in requested)
 

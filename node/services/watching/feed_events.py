@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from mailraft.internal.v1 import record_pb2
 from mailraft.internal.v1.feed_pb2 import FeedMailboxRecord, FeedObject, FeedRecord
 from mailraft.node.services.watching.changes import TYPES_BY_KIND
-from mailraft.v1 import change_pb2, common_pb2
+from mailraft.v1 import change_pb2, common_pb2, document_pb2
 from mailraft.v1 import feed_pb2 as pb
 from mailraft.wire import tokens
 
@@ -43,6 +43,29 @@ def convert_record(record: FeedRecord) -> Iterator[pb.FeedEvent]:
             record_pb2.CHANGE_KIND_DESTROYED,
         ):
             event.state = tokens.encode_state(state.end)
+        yield event
+
+
+def convert_submission_record(record: FeedRecord, *, is_redacted: bool) -> Iterator[pb.FeedEvent]:
+    """Yield one event for each change of a submission. Redacted events reveal only its ID."""
+    state = tokens.StateToken(record.restore_epoch, record.creation_index, record.modseq)
+    stored = document_pb2.SubmissionChanges.FromString(record.submission_changes)
+    template = pb.FeedEvent()
+    template.account_id = record.account_id
+    template.type = common_pb2.OBJECT_TYPE_SUBMISSION
+    template.kind = change_pb2.CHANGE_KIND_UPDATED
+    template.time_ms = record.time_ms
+    template.state = tokens.encode_state(state)
+    template.incarnation = tokens.encode_incarnation(*state.incarnation)
+    template.submission.submission_id = stored.submission_id
+    if not is_redacted:
+        template.submission.labels.update(stored.labels)
+    for change in stored.changes:
+        event = pb.FeedEvent()
+        event.CopyFrom(template)
+        event.cause = change.cause
+        if change.HasField("recipient") and not is_redacted:
+            event.submission.recipient.CopyFrom(change.recipient)
         yield event
 
 

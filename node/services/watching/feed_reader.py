@@ -4,15 +4,20 @@ from __future__ import annotations
 
 import struct
 
+from mailraft.internal.v1.feed_pb2 import FeedRecord
+from mailraft.internal.v1.record_pb2 import AccountRecord
 from mailraft.node.common.interfaces import View
+from mailraft.node.engine import keys
 from mailraft.node.mailstore import feed_records
+from mailraft.node.mailstore.accounts.account_change import account_key_prefix
 from mailraft.node.services import validate
-from mailraft.node.services.watching.feed_events import convert_record
+from mailraft.node.services.watching.feed_events import convert_record, convert_submission_record
 from mailraft.v1 import feed_pb2 as pb
 from mailraft.wire import feed
 from mailraft.wire.slots import compute_slot
 
-# A page ends after the record with which it reaches this number of objects and mailboxes.
+# A page ends after the record with which it reaches this number of objects, mailboxes and
+# recipients.
 PAGE_ITEMS = 400
 
 # A position has the feed's ID, the number of forced recoveries, the next sequence number, and the
@@ -77,13 +82,34 @@ class FeedReader:
             self._previous_ms = record.time_ms
             name = record.account_id
             if compute_slot(name) in self._slots and self._filter.matches_account(name):
-                events += filter(self._filter.matches_event, convert_record(record))
+                converted = self._convert(view, record)
+                events += filter(self._filter.matches_event, converted)
+                items += len(converted) if record.submission_changes else 0
+            items += bool(record.submission_changes)
             for each in record.objects[:]:
                 items += 1 + len(each.mailboxes) + len(each.removed_from)
             if items >= PAGE_ITEMS:
                 break
         return events
 
+    def _convert(self, view: View, record: FeedRecord) -> list[pb.FeedEvent]:
+        if not record.submission_changes:
+            return list(convert_record(record))
+        if not self._filter.includes_submissions:
+            return []
+        # A certificate names accounts by their IDs, so it may belong to the ID's new owner.
+        return list(convert_submission_record(record, is_redacted=_has_successor(view, record)))
+
     def _check_retained(self, view: View) -> None:
         if self.has_more(view) and feed_records.read_time_ms(view, self._sequence) is None:
             raise feed.make_invalid_cursor_error("the changes after it have expired")
+
+
+def _has_successor(view: View, record: FeedRecord) -> bool:
+    """Return whether the account ID of a record now belongs to another incarnation."""
+    stored = view.get(keys.account_record(account_key_prefix(record.account_id)))
+    if stored is None:
+        return False
+    account = AccountRecord.FromString(stored)
+    current = (account.restore_epoch, account.creation_index)
+    return current != (record.restore_epoch, record.creation_index)

@@ -43,11 +43,11 @@ class FeedHandler:
         self, request: pb.WatchFeedRangeRequest, call: HandlerCall
     ) -> AsyncIterator[pb.WatchFeedRangeResponse]:
         """Stream the events of some slots until a split moves one of those slots."""
-        feature_levels.require(feature_levels.FEED, call.node.cluster.feature_level)
+        event_filter = feed.EventFilter(request.filter, access.get_scope())
+        feature_levels.require(event_filter.required_level, call.node.cluster.feature_level)
         if not request.first_slot <= request.last_slot < SLOTS:
             raise validate.bad_field_error("last_slot", f"must be from first_slot to {SLOTS - 1}")
         slots = range(request.first_slot, request.last_slot + 1)
-        event_filter = feed.EventFilter(request.filter, access.get_scope())
         replica = read_levels.find_shard_replica(
             request.shard, request.read_options.require_replica, call
         )

@@ -38,7 +38,7 @@ async def AppendMessages(
     mutations.parse_if_in_state(request.write_options)
     if not 1 <= len(request.messages) <= ITEMS_MAX:
         raise validate.bad_field_error("messages", f"must contain 1 to {ITEMS_MAX} messages")
-    document_changes = documents.parse_changes(request.document_changes, "document_changes")
+    document_changes = documents.parse_changes(request.document_changes, "document_changes", call)
     replica = mutations.require_leader(request.account_id, call)
     action = _build_action(request, document_changes, call)
     budget, dictionary = (

@@ -6,18 +6,24 @@ import hashlib
 from collections.abc import Sequence
 
 from mailraft.internal.v1 import command_pb2
+from mailraft.node.mailstore import rules
 from mailraft.node.mailstore.documents import validation
-from mailraft.node.services import convert
+from mailraft.node.services import convert, validate
 from mailraft.node.services.base import HandlerCall
 from mailraft.node.services.writing import mutations
+from mailraft.v1 import change_pb2
 from mailraft.v1 import document_pb2 as pb
+from mailraft.wire import feature_levels, submission_events
+from mailraft.wire.documents import SUBMISSION_RECORDS
+
+_EVENTS_MAX = 1_001  # Each recipient has one, and a complaint may name none of them.
 
 
 async def WriteDocuments(
     request: pb.WriteDocumentsRequest, call: HandlerCall
 ) -> pb.WriteDocumentsResponse:
     mutations.validate_request(request)
-    changes = parse_changes(request.changes, "changes")
+    changes = parse_changes(request.changes, "changes", call)
     action = command_pb2.WriteDocuments(account_id=request.account_id, document_changes=changes)
     result = await mutations.commit_action(
         request, call, "write_documents", action, request_fingerprint=fingerprint_changes(changes)
@@ -28,12 +34,19 @@ async def WriteDocuments(
 
 
 def parse_changes(
-    requested: Sequence[pb.DocumentChange], field: str
+    requested: Sequence[pb.DocumentChange], field: str, call: HandlerCall
 ) -> list[command_pb2.DocumentChange]:
     """Validate the document changes of a request and convert them for a command."""
     validation.check_change_count(len(requested), field)
     changes = [_parse_change(each) for each in requested]
     validation.check_changes(changes, field)
+    for number, each in enumerate(requested):
+        if not each.HasField("submission_changes"):
+            continue
+        _check_submission_changes(each, f"{field}[{number}].submission_changes")
+        # The status must be stored at every level. Below this one, nobody can ask for its events.
+        if call.node.cluster.feature_level >= feature_levels.SUBMISSION_EVENTS:
+            changes[number].submission_changes = each.submission_changes.SerializeToString()
     return changes
 
 
@@ -53,6 +66,28 @@ def make_new_etag(result: mutations.WriteResult) -> str:
         return ""
     state = result.reply.state
     return convert.make_etag(state.restore_epoch, state.creation_index, state.modseq)
+
+
+def _check_submission_changes(change: pb.DocumentChange, field: str) -> None:
+    """Raise BAD_FIELD unless the events are bounded, and come with the status that they report.
+
+    The right to change the record of a submission thereby decides who may write its events.
+    """
+    events = change.submission_changes
+    if change.name != SUBMISSION_RECORDS.prefix + events.submission_id:
+        raise validate.bad_field_error(field, "must belong to the record of its submission")
+    if len(events.changes) > _EVENTS_MAX or events.ByteSize() > rules.DOCUMENT_MAX_BYTES:
+        raise validate.bad_field_error(field, "is too large")
+    if any(each.cause not in submission_events.CAUSES for each in events.changes):
+        raise validate.bad_field_error(field, "must have only the causes of submissions")
+    submission_events.check_labels(events.labels, f"{field}.labels")
+    if change.HasField("put"):
+        return
+    # The web process may mark a record as cancelled, but must not report anything else.
+    cancellation = pb.SubmissionChanges(submission_id=events.submission_id)
+    cancellation.changes.add(cause=change_pb2.CHANGE_CAUSE_SUBMISSION_CANCELLED)
+    if not change.update.expire_time_ms or events != cancellation:
+        raise validate.bad_field_error(field, "must come with the content of the record")
 
 
 def _parse_change(requested: pb.DocumentChange) -> command_pb2.DocumentChange:

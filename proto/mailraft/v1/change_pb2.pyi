@@ -80,9 +80,29 @@ class _ChangeCauseEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_ChangeCau
     """A mailbox of the message was deleted."""
     CHANGE_CAUSE_THREAD_MERGED: _ChangeCause.ValueType  # 15
     """The message has another thread ID, because its thread was merged with another one."""
+    CHANGE_CAUSE_SUBMISSION_RELAYED: _ChangeCause.ValueType  # 16
+    """The relay has accepted a submission for a recipient. This cause and the following ones belong to
+    events of the type SUBMISSION.
+    """
+    CHANGE_CAUSE_SUBMISSION_DELIVERED: _ChangeCause.ValueType  # 17
+    """The recipient's state has become DELIVERED."""
+    CHANGE_CAUSE_SUBMISSION_DEFERRED: _ChangeCause.ValueType  # 18
+    """An attempt has failed temporarily, or a later server has reported a delay, in which case the
+    state stays RELAYED. A further delay is reported only if it has another status code.
+    """
+    CHANGE_CAUSE_SUBMISSION_FAILED: _ChangeCause.ValueType  # 19
+    """The recipient's state has become FAILED."""
+    CHANGE_CAUSE_SUBMISSION_EXPIRED: _ChangeCause.ValueType  # 20
+    """The expiry time of the submission has passed before the mail was sent to the recipient."""
+    CHANGE_CAUSE_SUBMISSION_COMPLAINT: _ChangeCause.ValueType  # 21
+    """A recipient has reported the mail as spam (RFC 5965)."""
+    CHANGE_CAUSE_SUBMISSION_CANCELLED: _ChangeCause.ValueType  # 22
+    """The recipient's state has become CANCELLED."""
 
 class ChangeCause(_ChangeCause, metaclass=_ChangeCauseEnumTypeWrapper):
-    """Why a message was created, updated or destroyed. Later releases may add causes."""
+    """Why a message was created, updated or destroyed, or what became of a submission. Later releases
+    may add causes.
+    """
 
 CHANGE_CAUSE_UNSPECIFIED: ChangeCause.ValueType  # 0
 """The event is about an account or a mailbox."""
@@ -118,6 +138,24 @@ CHANGE_CAUSE_MAILBOX_DELETED: ChangeCause.ValueType  # 14
 """A mailbox of the message was deleted."""
 CHANGE_CAUSE_THREAD_MERGED: ChangeCause.ValueType  # 15
 """The message has another thread ID, because its thread was merged with another one."""
+CHANGE_CAUSE_SUBMISSION_RELAYED: ChangeCause.ValueType  # 16
+"""The relay has accepted a submission for a recipient. This cause and the following ones belong to
+events of the type SUBMISSION.
+"""
+CHANGE_CAUSE_SUBMISSION_DELIVERED: ChangeCause.ValueType  # 17
+"""The recipient's state has become DELIVERED."""
+CHANGE_CAUSE_SUBMISSION_DEFERRED: ChangeCause.ValueType  # 18
+"""An attempt has failed temporarily, or a later server has reported a delay, in which case the
+state stays RELAYED. A further delay is reported only if it has another status code.
+"""
+CHANGE_CAUSE_SUBMISSION_FAILED: ChangeCause.ValueType  # 19
+"""The recipient's state has become FAILED."""
+CHANGE_CAUSE_SUBMISSION_EXPIRED: ChangeCause.ValueType  # 20
+"""The expiry time of the submission has passed before the mail was sent to the recipient."""
+CHANGE_CAUSE_SUBMISSION_COMPLAINT: ChangeCause.ValueType  # 21
+"""A recipient has reported the mail as spam (RFC 5965)."""
+CHANGE_CAUSE_SUBMISSION_CANCELLED: ChangeCause.ValueType  # 22
+"""The recipient's state has become CANCELLED."""
 Global___ChangeCause: _TypeAlias = ChangeCause  # noqa: Y015
 
 @_typing.final

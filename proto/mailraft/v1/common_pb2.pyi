@@ -345,6 +345,8 @@ class _ObjectTypeEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_ObjectType
     OBJECT_TYPE_THREAD: _ObjectType.ValueType  # 4
     OBJECT_TYPE_DOCUMENT: _ObjectType.ValueType  # 5
     """Reported only on request, because older clients do not know it. The ID is the document's name."""
+    OBJECT_TYPE_SUBMISSION: _ObjectType.ValueType  # 6
+    """Reported only by WatchFeed, and only on request. Other calls refuse it with BAD_FIELD."""
 
 class ObjectType(_ObjectType, metaclass=_ObjectTypeEnumTypeWrapper):
     """The types of object whose changes are reported."""
@@ -356,6 +358,8 @@ OBJECT_TYPE_MESSAGE: ObjectType.ValueType  # 3
 OBJECT_TYPE_THREAD: ObjectType.ValueType  # 4
 OBJECT_TYPE_DOCUMENT: ObjectType.ValueType  # 5
 """Reported only on request, because older clients do not know it. The ID is the document's name."""
+OBJECT_TYPE_SUBMISSION: ObjectType.ValueType  # 6
+"""Reported only by WatchFeed, and only on request. Other calls refuse it with BAD_FIELD."""
 Global___ObjectType: _TypeAlias = ObjectType  # noqa: Y015
 
 class _TrashFilter:

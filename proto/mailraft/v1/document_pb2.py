@@ -22,17 +22,21 @@ _runtime_version.ValidateProtobufRuntimeVersion(
 _sym_db = _symbol_database.Default()
 
 
+from mailraft.v1 import change_pb2 as mailraft_dot_v1_dot_change__pb2
 from mailraft.v1 import common_pb2 as mailraft_dot_v1_dot_common__pb2
 from mailraft.v1 import options_pb2 as mailraft_dot_v1_dot_options__pb2
+from mailraft.v1 import submission_pb2 as mailraft_dot_v1_dot_submission__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1amailraft/v1/document.proto\x12\x0bmailraft.v1\x1a\x18mailraft/v1/common.proto\x1a\x19mailraft/v1/options.proto\"\x92\x01\n\x08\x44ocument\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0f\n\x07\x63ontent\x18\x02 \x01(\x0c\x12\x0c\n\x04\x65tag\x18\x03 \x01(\t\x12\x12\n\nsize_bytes\x18\x04 \x01(\x04\x12\x18\n\x10modified_time_ms\x18\x05 \x01(\x03\x12\x16\n\x0e\x65xpire_time_ms\x18\x06 \x01(\x03\x12\x13\n\x0b\x64ue_time_ms\x18\x07 \x01(\x03\"I\n\x12\x44ocumentCollection\x12\x11\n\tdocuments\x18\x01 \x01(\x04\x12\x12\n\nsize_bytes\x18\x02 \x01(\x04\x12\x0c\n\x04\x65tag\x18\x03 \x01(\t\"\x97\x02\n\x0e\x44ocumentChange\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\'\n\x03put\x18\x02 \x01(\x0b\x32\x18.mailraft.v1.DocumentPutH\x00\x12-\n\x06update\x18\x03 \x01(\x0b\x32\x1b.mailraft.v1.DocumentUpdateH\x00\x12-\n\x06\x64\x65lete\x18\x04 \x01(\x0b\x32\x1b.mailraft.v1.DocumentDeleteH\x00\x12+\n\x05\x63heck\x18\x05 \x01(\x0b\x32\x1a.mailraft.v1.DocumentCheckH\x00\x12\x11\n\x07if_etag\x18\x06 \x01(\tH\x01\x12\x13\n\tif_absent\x18\x07 \x01(\x08H\x01\x42\x0b\n\toperationB\x0e\n\x0cprecondition\"K\n\x0b\x44ocumentPut\x12\x0f\n\x07\x63ontent\x18\x01 \x01(\x0c\x12\x16\n\x0e\x65xpire_time_ms\x18\x02 \x01(\x03\x12\x13\n\x0b\x64ue_time_ms\x18\x03 \x01(\x03\"j\n\x0e\x44ocumentUpdate\x12\x1b\n\x0e\x65xpire_time_ms\x18\x01 \x01(\x03H\x00\x88\x01\x01\x12\x18\n\x0b\x64ue_time_ms\x18\x02 \x01(\x03H\x01\x88\x01\x01\x42\x11\n\x0f_expire_time_msB\x0e\n\x0c_due_time_ms\"\x10\n\x0e\x44ocumentDelete\"\x0f\n\rDocumentCheck\"h\n\x13GetDocumentsRequest\x12\x12\n\naccount_id\x18\x01 \x01(\t\x12.\n\x0cread_options\x18\x02 \x01(\x0b\x32\x18.mailraft.v1.ReadOptions\x12\r\n\x05names\x18\x03 \x03(\t\"\x9e\x01\n\x14GetDocumentsResponse\x12\r\n\x05state\x18\x01 \x01(\t\x12#\n\x06served\x18\x02 \x01(\x0b\x32\x13.mailraft.v1.Served\x12(\n\tdocuments\x18\x03 \x03(\x0b\x32\x15.mailraft.v1.Document\x12\x17\n\x0fremaining_names\x18\x04 \x03(\t\x12\x0f\n\x07time_ms\x18\x05 \x01(\x03\"\xa7\x01\n\x14ListDocumentsRequest\x12\x12\n\naccount_id\x18\x01 \x01(\t\x12.\n\x0cread_options\x18\x02 \x01(\x0b\x32\x18.mailraft.v1.ReadOptions\x12\x0e\n\x06prefix\x18\x03 \x01(\t\x12\x14\n\x0cwith_content\x18\x04 \x01(\x08\x12\x11\n\tpage_size\x18\x05 \x01(\r\x12\x12\n\npage_token\x18\x06 \x01(\t\"\x8e\x01\n\x15ListDocumentsResponse\x12\r\n\x05state\x18\x01 \x01(\t\x12#\n\x06served\x18\x02 \x01(\x0b\x32\x13.mailraft.v1.Served\x12(\n\tdocuments\x18\x03 \x03(\x0b\x32\x15.mailraft.v1.Document\x12\x17\n\x0fnext_page_token\x18\x04 \x01(\t\"\x9f\x01\n\x15WriteDocumentsRequest\x12\x12\n\naccount_id\x18\x01 \x01(\t\x12\x12\n\nrequest_id\x18\x02 \x01(\x0c\x12\x30\n\rwrite_options\x18\x03 \x01(\x0b\x32\x19.mailraft.v1.WriteOptions\x12,\n\x07\x63hanges\x18\x04 \x03(\x0b\x32\x1b.mailraft.v1.DocumentChange\"Z\n\x16WriteDocumentsResponse\x12\r\n\x05state\x18\x01 \x01(\t\x12#\n\x06served\x18\x02 \x01(\x0b\x32\x13.mailraft.v1.Served\x12\x0c\n\x04\x65tag\x18\x03 \x01(\t\"\xdc\x01\n\x17ListDueDocumentsRequest\x12\r\n\x05shard\x18\x01 \x01(\r\x12.\n\x0cread_options\x18\x02 \x01(\x0b\x32\x18.mailraft.v1.ReadOptions\x12\x13\n\x0b\x63ollections\x18\x03 \x03(\t\x12\x16\n\x0e\x64ue_by_time_ms\x18\x04 \x01(\x03\x12\x14\n\x0cwith_content\x18\x05 \x01(\x08\x12\x11\n\tpage_size\x18\x06 \x01(\r\x12\x12\n\npage_token\x18\x07 \x01(\t\x12\x18\n\x10\x63heck_led_shards\x18\x08 \x01(\x08\"\xb1\x01\n\x18ListDueDocumentsResponse\x12#\n\x06served\x18\x01 \x01(\x0b\x32\x13.mailraft.v1.Served\x12+\n\tdocuments\x18\x02 \x03(\x0b\x32\x18.mailraft.v1.DueDocument\x12\x17\n\x0fnext_page_token\x18\x03 \x01(\t\x12\x16\n\x0e\x63hecked_shards\x18\x04 \x03(\r\x12\x12\n\ndue_shards\x18\x05 \x03(\r\"_\n\x0b\x44ueDocument\x12\x12\n\naccount_id\x18\x01 \x01(\t\x12\x13\n\x0bincarnation\x18\x02 \x01(\t\x12\'\n\x08\x64ocument\x18\x03 \x01(\x0b\x32\x15.mailraft.v1.Document2\xd1\x03\n\x0f\x44ocumentService\x12i\n\x0cGetDocuments\x12 .mailraft.v1.GetDocumentsRequest\x1a!.mailraft.v1.GetDocumentsResponse\"\x14\xaa\xaa\xd2\x1b\x0f\x08\x01\x12\x05\x02\x03\x04\x05\x08\x18\x01:\x02\x02\x07\x12l\n\rListDocuments\x12!.mailraft.v1.ListDocumentsRequest\x1a\".mailraft.v1.ListDocumentsResponse\"\x14\xaa\xaa\xd2\x1b\x0f\x08\x01\x12\x05\x02\x03\x04\x05\x08\x18\x01:\x02\x02\x07\x12o\n\x0eWriteDocuments\x12\".mailraft.v1.WriteDocumentsRequest\x1a#.mailraft.v1.WriteDocumentsResponse\"\x14\xaa\xaa\xd2\x1b\x0f\x08\x02\x12\x05\x02\x03\x04\x05\x08\x18\x01:\x02\x03\x07\x12t\n\x10ListDueDocuments\x12$.mailraft.v1.ListDueDocumentsRequest\x1a%.mailraft.v1.ListDueDocumentsResponse\"\x13\xaa\xaa\xd2\x1b\x0e\x08\x05\x12\x05\x02\x03\x04\x05\x08\x18\x01:\x01\x02\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1amailraft/v1/document.proto\x12\x0bmailraft.v1\x1a\x18mailraft/v1/change.proto\x1a\x18mailraft/v1/common.proto\x1a\x19mailraft/v1/options.proto\x1a\x1cmailraft/v1/submission.proto\"\x92\x01\n\x08\x44ocument\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0f\n\x07\x63ontent\x18\x02 \x01(\x0c\x12\x0c\n\x04\x65tag\x18\x03 \x01(\t\x12\x12\n\nsize_bytes\x18\x04 \x01(\x04\x12\x18\n\x10modified_time_ms\x18\x05 \x01(\x03\x12\x16\n\x0e\x65xpire_time_ms\x18\x06 \x01(\x03\x12\x13\n\x0b\x64ue_time_ms\x18\x07 \x01(\x03\"I\n\x12\x44ocumentCollection\x12\x11\n\tdocuments\x18\x01 \x01(\x04\x12\x12\n\nsize_bytes\x18\x02 \x01(\x04\x12\x0c\n\x04\x65tag\x18\x03 \x01(\t\"\xd3\x02\n\x0e\x44ocumentChange\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\'\n\x03put\x18\x02 \x01(\x0b\x32\x18.mailraft.v1.DocumentPutH\x00\x12-\n\x06update\x18\x03 \x01(\x0b\x32\x1b.mailraft.v1.DocumentUpdateH\x00\x12-\n\x06\x64\x65lete\x18\x04 \x01(\x0b\x32\x1b.mailraft.v1.DocumentDeleteH\x00\x12+\n\x05\x63heck\x18\x05 \x01(\x0b\x32\x1a.mailraft.v1.DocumentCheckH\x00\x12\x11\n\x07if_etag\x18\x06 \x01(\tH\x01\x12\x13\n\tif_absent\x18\x07 \x01(\x08H\x01\x12:\n\x12submission_changes\x18\x08 \x01(\x0b\x32\x1e.mailraft.v1.SubmissionChangesB\x0b\n\toperationB\x0e\n\x0cprecondition\"\xc4\x01\n\x11SubmissionChanges\x12\x15\n\rsubmission_id\x18\x01 \x01(\t\x12:\n\x06labels\x18\x02 \x03(\x0b\x32*.mailraft.v1.SubmissionChanges.LabelsEntry\x12-\n\x07\x63hanges\x18\x03 \x03(\x0b\x32\x1c.mailraft.v1.RecipientChange\x1a-\n\x0bLabelsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"k\n\x0fRecipientChange\x12\'\n\x05\x63\x61use\x18\x01 \x01(\x0e\x32\x18.mailraft.v1.ChangeCause\x12/\n\trecipient\x18\x02 \x01(\x0b\x32\x1c.mailraft.v1.RecipientStatus\"K\n\x0b\x44ocumentPut\x12\x0f\n\x07\x63ontent\x18\x01 \x01(\x0c\x12\x16\n\x0e\x65xpire_time_ms\x18\x02 \x01(\x03\x12\x13\n\x0b\x64ue_time_ms\x18\x03 \x01(\x03\"j\n\x0e\x44ocumentUpdate\x12\x1b\n\x0e\x65xpire_time_ms\x18\x01 \x01(\x03H\x00\x88\x01\x01\x12\x18\n\x0b\x64ue_time_ms\x18\x02 \x01(\x03H\x01\x88\x01\x01\x42\x11\n\x0f_expire_time_msB\x0e\n\x0c_due_time_ms\"\x10\n\x0e\x44ocumentDelete\"\x0f\n\rDocumentCheck\"h\n\x13GetDocumentsRequest\x12\x12\n\naccount_id\x18\x01 \x01(\t\x12.\n\x0cread_options\x18\x02 \x01(\x0b\x32\x18.mailraft.v1.ReadOptions\x12\r\n\x05names\x18\x03 \x03(\t\"\x9e\x01\n\x14GetDocumentsResponse\x12\r\n\x05state\x18\x01 \x01(\t\x12#\n\x06served\x18\x02 \x01(\x0b\x32\x13.mailraft.v1.Served\x12(\n\tdocuments\x18\x03 \x03(\x0b\x32\x15.mailraft.v1.Document\x12\x17\n\x0fremaining_names\x18\x04 \x03(\t\x12\x0f\n\x07time_ms\x18\x05 \x01(\x03\"\xa7\x01\n\x14ListDocumentsRequest\x12\x12\n\naccount_id\x18\x01 \x01(\t\x12.\n\x0cread_options\x18\x02 \x01(\x0b\x32\x18.mailraft.v1.ReadOptions\x12\x0e\n\x06prefix\x18\x03 \x01(\t\x12\x14\n\x0cwith_content\x18\x04 \x01(\x08\x12\x11\n\tpage_size\x18\x05 \x01(\r\x12\x12\n\npage_token\x18\x06 \x01(\t\"\x8e\x01\n\x15ListDocumentsResponse\x12\r\n\x05state\x18\x01 \x01(\t\x12#\n\x06served\x18\x02 \x01(\x0b\x32\x13.mailraft.v1.Served\x12(\n\tdocuments\x18\x03 \x03(\x0b\x32\x15.mailraft.v1.Document\x12\x17\n\x0fnext_page_token\x18\x04 \x01(\t\"\x9f\x01\n\x15WriteDocumentsRequest\x12\x12\n\naccount_id\x18\x01 \x01(\t\x12\x12\n\nrequest_id\x18\x02 \x01(\x0c\x12\x30\n\rwrite_options\x18\x03 \x01(\x0b\x32\x19.mailraft.v1.WriteOptions\x12,\n\x07\x63hanges\x18\x04 \x03(\x0b\x32\x1b.mailraft.v1.DocumentChange\"Z\n\x16WriteDocumentsResponse\x12\r\n\x05state\x18\x01 \x01(\t\x12#\n\x06served\x18\x02 \x01(\x0b\x32\x13.mailraft.v1.Served\x12\x0c\n\x04\x65tag\x18\x03 \x01(\t\"\xdc\x01\n\x17ListDueDocumentsRequest\x12\r\n\x05shard\x18\x01 \x01(\r\x12.\n\x0cread_options\x18\x02 \x01(\x0b\x32\x18.mailraft.v1.ReadOptions\x12\x13\n\x0b\x63ollections\x18\x03 \x03(\t\x12\x16\n\x0e\x64ue_by_time_ms\x18\x04 \x01(\x03\x12\x14\n\x0cwith_content\x18\x05 \x01(\x08\x12\x11\n\tpage_size\x18\x06 \x01(\r\x12\x12\n\npage_token\x18\x07 \x01(\t\x12\x18\n\x10\x63heck_led_shards\x18\x08 \x01(\x08\"\xb1\x01\n\x18ListDueDocumentsResponse\x12#\n\x06served\x18\x01 \x01(\x0b\x32\x13.mailraft.v1.Served\x12+\n\tdocuments\x18\x02 \x03(\x0b\x32\x18.mailraft.v1.DueDocument\x12\x17\n\x0fnext_page_token\x18\x03 \x01(\t\x12\x16\n\x0e\x63hecked_shards\x18\x04 \x03(\r\x12\x12\n\ndue_shards\x18\x05 \x03(\r\"_\n\x0b\x44ueDocument\x12\x12\n\naccount_id\x18\x01 \x01(\t\x12\x13\n\x0bincarnation\x18\x02 \x01(\t\x12\'\n\x08\x64ocument\x18\x03 \x01(\x0b\x32\x15.mailraft.v1.Document2\xd1\x03\n\x0f\x44ocumentService\x12i\n\x0cGetDocuments\x12 .mailraft.v1.GetDocumentsRequest\x1a!.mailraft.v1.GetDocumentsResponse\"\x14\xaa\xaa\xd2\x1b\x0f\x08\x01\x12\x05\x02\x03\x04\x05\x08\x18\x01:\x02\x02\x07\x12l\n\rListDocuments\x12!.mailraft.v1.ListDocumentsRequest\x1a\".mailraft.v1.ListDocumentsResponse\"\x14\xaa\xaa\xd2\x1b\x0f\x08\x01\x12\x05\x02\x03\x04\x05\x08\x18\x01:\x02\x02\x07\x12o\n\x0eWriteDocuments\x12\".mailraft.v1.WriteDocumentsRequest\x1a#.mailraft.v1.WriteDocumentsResponse\"\x14\xaa\xaa\xd2\x1b\x0f\x08\x02\x12\x05\x02\x03\x04\x05\x08\x18\x01:\x02\x03\x07\x12t\n\x10ListDueDocuments\x12$.mailraft.v1.ListDueDocumentsRequest\x1a%.mailraft.v1.ListDueDocumentsResponse\"\x13\xaa\xaa\xd2\x1b\x0e\x08\x05\x12\x05\x02\x03\x04\x05\x08\x18\x01:\x01\x02\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'mailraft.v1.document_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
+  _globals['_SUBMISSIONCHANGES_LABELSENTRY']._loaded_options = None
+  _globals['_SUBMISSIONCHANGES_LABELSENTRY']._serialized_options = b'8\001'
   _globals['_DOCUMENTSERVICE'].methods_by_name['GetDocuments']._loaded_options = None
   _globals['_DOCUMENTSERVICE'].methods_by_name['GetDocuments']._serialized_options = b'\252\252\322\033\017\010\001\022\005\002\003\004\005\010\030\001:\002\002\007'
   _globals['_DOCUMENTSERVICE'].methods_by_name['ListDocuments']._loaded_options = None
@@ -41,38 +45,44 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_DOCUMENTSERVICE'].methods_by_name['WriteDocuments']._serialized_options = b'\252\252\322\033\017\010\002\022\005\002\003\004\005\010\030\001:\002\003\007'
   _globals['_DOCUMENTSERVICE'].methods_by_name['ListDueDocuments']._loaded_options = None
   _globals['_DOCUMENTSERVICE'].methods_by_name['ListDueDocuments']._serialized_options = b'\252\252\322\033\016\010\005\022\005\002\003\004\005\010\030\001:\001\002'
-  _globals['_DOCUMENT']._serialized_start=97
-  _globals['_DOCUMENT']._serialized_end=243
-  _globals['_DOCUMENTCOLLECTION']._serialized_start=245
-  _globals['_DOCUMENTCOLLECTION']._serialized_end=318
-  _globals['_DOCUMENTCHANGE']._serialized_start=321
-  _globals['_DOCUMENTCHANGE']._serialized_end=600
-  _globals['_DOCUMENTPUT']._serialized_start=602
-  _globals['_DOCUMENTPUT']._serialized_end=677
-  _globals['_DOCUMENTUPDATE']._serialized_start=679
-  _globals['_DOCUMENTUPDATE']._serialized_end=785
-  _globals['_DOCUMENTDELETE']._serialized_start=787
-  _globals['_DOCUMENTDELETE']._serialized_end=803
-  _globals['_DOCUMENTCHECK']._serialized_start=805
-  _globals['_DOCUMENTCHECK']._serialized_end=820
-  _globals['_GETDOCUMENTSREQUEST']._serialized_start=822
-  _globals['_GETDOCUMENTSREQUEST']._serialized_end=926
-  _globals['_GETDOCUMENTSRESPONSE']._serialized_start=929
-  _globals['_GETDOCUMENTSRESPONSE']._serialized_end=1087
-  _globals['_LISTDOCUMENTSREQUEST']._serialized_start=1090
-  _globals['_LISTDOCUMENTSREQUEST']._serialized_end=1257
-  _globals['_LISTDOCUMENTSRESPONSE']._serialized_start=1260
-  _globals['_LISTDOCUMENTSRESPONSE']._serialized_end=1402
-  _globals['_WRITEDOCUMENTSREQUEST']._serialized_start=1405
-  _globals['_WRITEDOCUMENTSREQUEST']._serialized_end=1564
-  _globals['_WRITEDOCUMENTSRESPONSE']._serialized_start=1566
-  _globals['_WRITEDOCUMENTSRESPONSE']._serialized_end=1656
-  _globals['_LISTDUEDOCUMENTSREQUEST']._serialized_start=1659
-  _globals['_LISTDUEDOCUMENTSREQUEST']._serialized_end=1879
-  _globals['_LISTDUEDOCUMENTSRESPONSE']._serialized_start=1882
-  _globals['_LISTDUEDOCUMENTSRESPONSE']._serialized_end=2059
-  _globals['_DUEDOCUMENT']._serialized_start=2061
-  _globals['_DUEDOCUMENT']._serialized_end=2156
-  _globals['_DOCUMENTSERVICE']._serialized_start=2159
-  _globals['_DOCUMENTSERVICE']._serialized_end=2624
+  _globals['_DOCUMENT']._serialized_start=153
+  _globals['_DOCUMENT']._serialized_end=299
+  _globals['_DOCUMENTCOLLECTION']._serialized_start=301
+  _globals['_DOCUMENTCOLLECTION']._serialized_end=374
+  _globals['_DOCUMENTCHANGE']._serialized_start=377
+  _globals['_DOCUMENTCHANGE']._serialized_end=716
+  _globals['_SUBMISSIONCHANGES']._serialized_start=719
+  _globals['_SUBMISSIONCHANGES']._serialized_end=915
+  _globals['_SUBMISSIONCHANGES_LABELSENTRY']._serialized_start=870
+  _globals['_SUBMISSIONCHANGES_LABELSENTRY']._serialized_end=915
+  _globals['_RECIPIENTCHANGE']._serialized_start=917
+  _globals['_RECIPIENTCHANGE']._serialized_end=1024
+  _globals['_DOCUMENTPUT']._serialized_start=1026
+  _globals['_DOCUMENTPUT']._serialized_end=1101
+  _globals['_DOCUMENTUPDATE']._serialized_start=1103
+  _globals['_DOCUMENTUPDATE']._serialized_end=1209
+  _globals['_DOCUMENTDELETE']._serialized_start=1211
+  _globals['_DOCUMENTDELETE']._serialized_end=1227
+  _globals['_DOCUMENTCHECK']._serialized_start=1229
+  _globals['_DOCUMENTCHECK']._serialized_end=1244
+  _globals['_GETDOCUMENTSREQUEST']._serialized_start=1246
+  _globals['_GETDOCUMENTSREQUEST']._serialized_end=1350
+  _globals['_GETDOCUMENTSRESPONSE']._serialized_start=1353
+  _globals['_GETDOCUMENTSRESPONSE']._serialized_end=1511
+  _globals['_LISTDOCUMENTSREQUEST']._serialized_start=1514
+  _globals['_LISTDOCUMENTSREQUEST']._serialized_end=1681
+  _globals['_LISTDOCUMENTSRESPONSE']._serialized_start=1684
+  _globals['_LISTDOCUMENTSRESPONSE']._serialized_end=1826
+  _globals['_WRITEDOCUMENTSREQUEST']._serialized_start=1829
+  _globals['_WRITEDOCUMENTSREQUEST']._serialized_end=1988
+  _globals['_WRITEDOCUMENTSRESPONSE']._serialized_start=1990
+  _globals['_WRITEDOCUMENTSRESPONSE']._serialized_end=2080
+  _globals['_LISTDUEDOCUMENTSREQUEST']._serialized_start=2083
+  _globals['_LISTDUEDOCUMENTSREQUEST']._serialized_end=2303
+  _globals['_LISTDUEDOCUMENTSRESPONSE']._serialized_start=2306
+  _globals['_LISTDUEDOCUMENTSRESPONSE']._serialized_end=2483
+  _globals['_DUEDOCUMENT']._serialized_start=2485
+  _globals['_DUEDOCUMENT']._serialized_end=2580
+  _globals['_DOCUMENTSERVICE']._serialized_start=2583
+  _globals['_DOCUMENTSERVICE']._serialized_end=3048
 # @@protoc_insertion_point(module_scope)

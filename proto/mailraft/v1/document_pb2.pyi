@@ -21,7 +21,9 @@ from collections import abc as _abc
 from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
 from google.protobuf.internal import containers as _containers
+from mailraft.v1 import change_pb2 as _change_pb2
 from mailraft.v1 import common_pb2 as _common_pb2
+from mailraft.v1 import submission_pb2 as _submission_pb2
 import builtins as _builtins
 import sys
 import typing as _typing
@@ -121,6 +123,7 @@ class DocumentChange(_message.Message):
     CHECK_FIELD_NUMBER: _builtins.int
     IF_ETAG_FIELD_NUMBER: _builtins.int
     IF_ABSENT_FIELD_NUMBER: _builtins.int
+    SUBMISSION_CHANGES_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     if_etag: _builtins.str
     """The document must exist and have this etag."""
@@ -134,6 +137,12 @@ class DocumentChange(_message.Message):
     def delete(self) -> Global___DocumentDelete: ...
     @_builtins.property
     def check(self) -> Global___DocumentCheck: ...
+    @_builtins.property
+    def submission_changes(self) -> Global___SubmissionChanges:
+        """The events that the feed records together with a change to the record of a submission. Gateways
+        set this field, and applications do not need it. Below feature level 7, it is ignored.
+        """
+
     def __init__(
         self,
         *,
@@ -144,10 +153,11 @@ class DocumentChange(_message.Message):
         check: Global___DocumentCheck | None = ...,
         if_etag: _builtins.str = ...,
         if_absent: _builtins.bool = ...,
+        submission_changes: Global___SubmissionChanges | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["check", b"check", "delete", b"delete", "if_absent", b"if_absent", "if_etag", b"if_etag", "operation", b"operation", "precondition", b"precondition", "put", b"put", "update", b"update"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["check", b"check", "delete", b"delete", "if_absent", b"if_absent", "if_etag", b"if_etag", "operation", b"operation", "precondition", b"precondition", "put", b"put", "submission_changes", b"submission_changes", "update", b"update"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["check", b"check", "delete", b"delete", "if_absent", b"if_absent", "if_etag", b"if_etag", "name", b"name", "operation", b"operation", "precondition", b"precondition", "put", b"put", "update", b"update"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["check", b"check", "delete", b"delete", "if_absent", b"if_absent", "if_etag", b"if_etag", "name", b"name", "operation", b"operation", "precondition", b"precondition", "put", b"put", "submission_changes", b"submission_changes", "update", b"update"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType_operation: _TypeAlias = _typing.Literal["put", "update", "delete", "check"]  # noqa: Y015
     _WhichOneofArgType_operation: _TypeAlias = _typing.Literal["operation", b"operation"]  # noqa: Y015
@@ -159,6 +169,80 @@ class DocumentChange(_message.Message):
     def WhichOneof(self, oneof_group: _WhichOneofArgType_precondition) -> _WhichOneofReturnType_precondition | None: ...
 
 Global___DocumentChange: _TypeAlias = DocumentChange  # noqa: Y015
+
+@_typing.final
+class SubmissionChanges(_message.Message):
+    """The events of one submission, each of which becomes a FeedEvent."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    @_typing.final
+    class LabelsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    SUBMISSION_ID_FIELD_NUMBER: _builtins.int
+    LABELS_FIELD_NUMBER: _builtins.int
+    CHANGES_FIELD_NUMBER: _builtins.int
+    submission_id: _builtins.str
+    @_builtins.property
+    def labels(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]: ...
+    @_builtins.property
+    def changes(self) -> _containers.RepeatedCompositeFieldContainer[Global___RecipientChange]: ...
+    def __init__(
+        self,
+        *,
+        submission_id: _builtins.str = ...,
+        labels: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+        changes: _abc.Iterable[Global___RecipientChange] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["changes", b"changes", "labels", b"labels", "submission_id", b"submission_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___SubmissionChanges: _TypeAlias = SubmissionChanges  # noqa: Y015
+
+@_typing.final
+class RecipientChange(_message.Message):
+    """See SubmissionEvent."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    CAUSE_FIELD_NUMBER: _builtins.int
+    RECIPIENT_FIELD_NUMBER: _builtins.int
+    cause: _change_pb2.ChangeCause.ValueType
+    @_builtins.property
+    def recipient(self) -> _submission_pb2.RecipientStatus: ...
+    def __init__(
+        self,
+        *,
+        cause: _change_pb2.ChangeCause.ValueType = ...,
+        recipient: _submission_pb2.RecipientStatus | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["recipient", b"recipient"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cause", b"cause", "recipient", b"recipient"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RecipientChange: _TypeAlias = RecipientChange  # noqa: Y015
 
 @_typing.final
 class DocumentPut(_message.Message):

@@ -9,6 +9,7 @@ from google.protobuf import message as _message
 from google.protobuf.internal import containers as _containers
 from mailraft.v1 import change_pb2 as _change_pb2
 from mailraft.v1 import common_pb2 as _common_pb2
+from mailraft.v1 import submission_pb2 as _submission_pb2
 import builtins as _builtins
 import sys
 import typing as _typing
@@ -42,7 +43,7 @@ class WatchFeedRequest(_message.Message):
     """This consumer's number, from 0 to partition_count - 1."""
     @_builtins.property
     def filter(self) -> Global___FeedFilter:
-        """If absent, all events are sent."""
+        """If absent, all events except those of submissions are sent."""
 
     def __init__(
         self,
@@ -76,13 +77,13 @@ class FeedFilter(_message.Message):
     MAILBOX_ROLES_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def causes(self) -> _containers.RepeatedScalarFieldContainer[_change_pb2.ChangeCause.ValueType]:
-        """Only the events of messages have a cause."""
+        """Only the events of messages and submissions have a cause."""
 
     @_builtins.property
     def kinds(self) -> _containers.RepeatedScalarFieldContainer[_change_pb2.ChangeKind.ValueType]: ...
     @_builtins.property
     def types(self) -> _containers.RepeatedScalarFieldContainer[_common_pb2.ObjectType.ValueType]:
-        """MESSAGE, MAILBOX or ACCOUNT."""
+        """MESSAGE, MAILBOX, ACCOUNT or SUBMISSION."""
 
     @_builtins.property
     def account_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
@@ -168,15 +169,17 @@ class FeedEvent(_message.Message):
     STATE_FIELD_NUMBER: _builtins.int
     INCARNATION_FIELD_NUMBER: _builtins.int
     PREVIOUS_THREAD_ID_FIELD_NUMBER: _builtins.int
+    SUBMISSION_FIELD_NUMBER: _builtins.int
     account_id: _builtins.str
     type: _common_pb2.ObjectType.ValueType
-    """MESSAGE, MAILBOX or ACCOUNT. A mailbox is not reported when only its counters change. A deleted
-    account has one event, and none for its mailboxes and messages.
+    """MESSAGE, MAILBOX, ACCOUNT or SUBMISSION. A mailbox is not reported when only its counters
+    change. A deleted account has one event, and none for its mailboxes and messages.
     """
     kind: _change_pb2.ChangeKind.ValueType
     cause: _change_pb2.ChangeCause.ValueType
-    """This field and the next two are set only for a message."""
+    """Set only for a message or a submission."""
     message_id: _builtins.str
+    """This field and the next are set only for a message."""
     thread_id: _builtins.str
     time_ms: _builtins.int
     """The time of the change in milliseconds since the Unix epoch."""
@@ -194,6 +197,10 @@ class FeedEvent(_message.Message):
     def removed_from(self) -> _containers.RepeatedCompositeFieldContainer[Global___FeedMailbox]:
         """The mailboxes from which the change has moved or expunged the message."""
 
+    @_builtins.property
+    def submission(self) -> Global___SubmissionEvent:
+        """Set only for the type SUBMISSION, whose kind is always UPDATED."""
+
     def __init__(
         self,
         *,
@@ -209,14 +216,70 @@ class FeedEvent(_message.Message):
         state: _builtins.str = ...,
         incarnation: _builtins.str = ...,
         previous_thread_id: _builtins.str = ...,
+        submission: Global___SubmissionEvent | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["submission", b"submission"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["account_id", b"account_id", "cause", b"cause", "incarnation", b"incarnation", "kind", b"kind", "mailboxes", b"mailboxes", "message_id", b"message_id", "previous_thread_id", b"previous_thread_id", "removed_from", b"removed_from", "state", b"state", "thread_id", b"thread_id", "time_ms", b"time_ms", "type", b"type"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["account_id", b"account_id", "cause", b"cause", "incarnation", b"incarnation", "kind", b"kind", "mailboxes", b"mailboxes", "message_id", b"message_id", "previous_thread_id", b"previous_thread_id", "removed_from", b"removed_from", "state", b"state", "submission", b"submission", "thread_id", b"thread_id", "time_ms", b"time_ms", "type", b"type"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___FeedEvent: _TypeAlias = FeedEvent  # noqa: Y015
+
+@_typing.final
+class SubmissionEvent(_message.Message):
+    """What became of a submission for one recipient. It has only `submission_id` if an operator has
+    deleted the mail from the queue, or if the account's ID now belongs to another incarnation.
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    @_typing.final
+    class LabelsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    SUBMISSION_ID_FIELD_NUMBER: _builtins.int
+    LABELS_FIELD_NUMBER: _builtins.int
+    RECIPIENT_FIELD_NUMBER: _builtins.int
+    submission_id: _builtins.str
+    @_builtins.property
+    def labels(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
+        """See SendMessageRequest.labels."""
+
+    @_builtins.property
+    def recipient(self) -> _submission_pb2.RecipientStatus:
+        """The recipient's status after the change. Absent if a complaint does not reveal its recipient."""
+
+    def __init__(
+        self,
+        *,
+        submission_id: _builtins.str = ...,
+        labels: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+        recipient: _submission_pb2.RecipientStatus | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["recipient", b"recipient"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["labels", b"labels", "recipient", b"recipient", "submission_id", b"submission_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___SubmissionEvent: _TypeAlias = SubmissionEvent  # noqa: Y015
 
 @_typing.final
 class FeedMailbox(_message.Message):

@@ -57,6 +57,9 @@ class FeedServiceServicer:
         the events of each response, and then save its cursor. When the stream ends with UNAVAILABLE,
         call again with that cursor.
 
+        Events of the type SUBMISSION tell what became of sent mail. They require feature level 7, and
+        are sent only if `filter.types` names that type or `filter.causes` names one of its causes.
+
         Each event after the cursor is sent exactly once, even across leader changes and splits. The
         events of one account are in commit order, and there is no order between accounts. A limited
         certificate receives only the events of its accounts.

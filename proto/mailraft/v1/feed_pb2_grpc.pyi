@@ -39,6 +39,9 @@ class FeedServiceStub:
     the events of each response, and then save its cursor. When the stream ends with UNAVAILABLE,
     call again with that cursor.
 
+    Events of the type SUBMISSION tell what became of sent mail. They require feature level 7, and
+    are sent only if `filter.types` names that type or `filter.causes` names one of its causes.
+
     Each event after the cursor is sent exactly once, even across leader changes and splits. The
     events of one account are in commit order, and there is no order between accounts. A limited
     certificate receives only the events of its accounts.
@@ -63,6 +66,9 @@ class FeedServiceAsyncStub(FeedServiceStub):
     of new mail, set `filter.causes` to CHANGE_CAUSE_DELIVERED. Call it without a deadline, process
     the events of each response, and then save its cursor. When the stream ends with UNAVAILABLE,
     call again with that cursor.
+
+    Events of the type SUBMISSION tell what became of sent mail. They require feature level 7, and
+    are sent only if `filter.types` names that type or `filter.causes` names one of its causes.
 
     Each event after the cursor is sent exactly once, even across leader changes and splits. The
     events of one account are in commit order, and there is no order between accounts. A limited
@@ -91,6 +97,9 @@ class FeedServiceServicer(metaclass=_abc_1.ABCMeta):
         of new mail, set `filter.causes` to CHANGE_CAUSE_DELIVERED. Call it without a deadline, process
         the events of each response, and then save its cursor. When the stream ends with UNAVAILABLE,
         call again with that cursor.
+
+        Events of the type SUBMISSION tell what became of sent mail. They require feature level 7, and
+        are sent only if `filter.types` names that type or `filter.causes` names one of its causes.
 
         Each event after the cursor is sent exactly once, even across leader changes and splits. The
         events of one account are in commit order, and there is no order between accounts. A limited

@@ -27,13 +27,17 @@ from mailraft.v1 import compose_pb2 as mailraft_dot_v1_dot_compose__pb2
 from mailraft.v1 import options_pb2 as mailraft_dot_v1_dot_options__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1cmailraft/v1/submission.proto\x12\x0bmailraft.v1\x1a\x18mailraft/v1/common.proto\x1a\x19mailraft/v1/compose.proto\x1a\x19mailraft/v1/options.proto\"\x86\x02\n\nSubmission\x12\n\n\x02id\x18\x01 \x01(\t\x12\x12\n\nmessage_id\x18\x02 \x01(\t\x12\x11\n\tthread_id\x18\x03 \x01(\t\x12\x19\n\x11header_message_id\x18\x04 \x01(\t\x12\x11\n\tmail_from\x18\x05 \x01(\t\x12\x30\n\nrecipients\x18\x06 \x03(\x0b\x32\x1c.mailraft.v1.RecipientStatus\x12\x17\n\x0f\x63reated_time_ms\x18\x07 \x01(\x03\x12\x14\n\x0csend_time_ms\x18\x08 \x01(\x03\x12\x1b\n\x13\x64\x65legate_account_id\x18\t \x01(\t\x12\x19\n\x11\x63omplaint_time_ms\x18\n \x01(\x03\"\xbf\x01\n\x0fRecipientStatus\x12\r\n\x05\x65mail\x18\x01 \x01(\t\x12*\n\x05state\x18\x02 \x01(\x0e\x32\x1b.mailraft.v1.RecipientState\x12\x13\n\x0bstatus_code\x18\x03 \x01(\t\x12\x0e\n\x06\x64\x65tail\x18\x04 \x01(\t\x12\x16\n\x0eupdate_time_ms\x18\x05 \x01(\x03\x12\x19\n\x11permanent_failure\x18\x06 \x01(\x08\x12\x19\n\x11\x63omplaint_time_ms\x18\x07 \x01(\x03\"\xb0\x02\n\x12SendMessageRequest\x12\x12\n\naccount_id\x18\x01 \x01(\t\x12\x12\n\nrequest_id\x18\x02 \x01(\x0c\x12\x30\n\rwrite_options\x18\x03 \x01(\x0b\x32\x19.mailraft.v1.WriteOptions\x12,\n\x06\x66ields\x18\x04 \x01(\x0b\x32\x1a.mailraft.v1.MessageFieldsH\x00\x12\r\n\x03raw\x18\x05 \x01(\x0cH\x00\x12\x11\n\x07\x62lob_id\x18\x06 \x01(\tH\x00\x12\x12\n\x08\x64raft_id\x18\x07 \x01(\tH\x00\x12\x11\n\tmail_from\x18\x08 \x01(\t\x12\x0f\n\x07rcpt_to\x18\t \x03(\t\x12\x14\n\x0csend_time_ms\x18\n \x01(\x03\x12\x18\n\x10replace_draft_id\x18\x0b \x01(\tB\x08\n\x06source\"v\n\x13SendMessageResponse\x12\r\n\x05state\x18\x01 \x01(\t\x12#\n\x06served\x18\x02 \x01(\x0b\x32\x13.mailraft.v1.Served\x12+\n\nsubmission\x18\x03 \x01(\x0b\x32\x17.mailraft.v1.Submission\"\xb2\x01\n\x10SaveDraftRequest\x12\x12\n\naccount_id\x18\x01 \x01(\t\x12\x12\n\nrequest_id\x18\x02 \x01(\x0c\x12\x30\n\rwrite_options\x18\x03 \x01(\x0b\x32\x19.mailraft.v1.WriteOptions\x12*\n\x06\x66ields\x18\x04 \x01(\x0b\x32\x1a.mailraft.v1.MessageFields\x12\x18\n\x10replace_draft_id\x18\x05 \x01(\t\"l\n\x11SaveDraftResponse\x12\r\n\x05state\x18\x01 \x01(\t\x12#\n\x06served\x18\x02 \x01(\x0b\x32\x13.mailraft.v1.Served\x12\x10\n\x08\x64raft_id\x18\x03 \x01(\t\x12\x11\n\tthread_id\x18\x04 \x01(\t\"\x90\x01\n\x14GetSubmissionRequest\x12\x12\n\naccount_id\x18\x01 \x01(\t\x12.\n\x0cread_options\x18\x02 \x01(\x0b\x32\x18.mailraft.v1.ReadOptions\x12\x17\n\rsubmission_id\x18\x03 \x01(\tH\x00\x12\x14\n\nmessage_id\x18\x04 \x01(\tH\x00\x42\x05\n\x03key\"x\n\x15GetSubmissionResponse\x12\r\n\x05state\x18\x01 \x01(\t\x12#\n\x06served\x18\x02 \x01(\x0b\x32\x13.mailraft.v1.Served\x12+\n\nsubmission\x18\x03 \x01(\x0b\x32\x17.mailraft.v1.Submission\"\xb0\x01\n\x16ListSubmissionsRequest\x12\x12\n\naccount_id\x18\x01 \x01(\t\x12.\n\x0cread_options\x18\x02 \x01(\x0b\x32\x18.mailraft.v1.ReadOptions\x12\x11\n\tpage_size\x18\x03 \x01(\r\x12\x12\n\npage_token\x18\x04 \x01(\t\x12+\n\x06states\x18\x05 \x03(\x0e\x32\x1b.mailraft.v1.RecipientState\"\x94\x01\n\x17ListSubmissionsResponse\x12\r\n\x05state\x18\x01 \x01(\t\x12#\n\x06served\x18\x02 \x01(\x0b\x32\x13.mailraft.v1.Served\x12,\n\x0bsubmissions\x18\x03 \x03(\x0b\x32\x17.mailraft.v1.Submission\x12\x17\n\x0fnext_page_token\x18\x04 \x01(\t\"\x8a\x01\n\x17\x43\x61ncelSubmissionRequest\x12\x12\n\naccount_id\x18\x01 \x01(\t\x12\x12\n\nrequest_id\x18\x02 \x01(\x0c\x12\x30\n\rwrite_options\x18\x03 \x01(\x0b\x32\x19.mailraft.v1.WriteOptions\x12\x15\n\rsubmission_id\x18\x04 \x01(\t\"{\n\x18\x43\x61ncelSubmissionResponse\x12\r\n\x05state\x18\x01 \x01(\t\x12#\n\x06served\x18\x02 \x01(\x0b\x32\x13.mailraft.v1.Served\x12+\n\nsubmission\x18\x03 \x01(\x0b\x32\x17.mailraft.v1.Submission*\xff\x01\n\x0eRecipientState\x12\x1f\n\x1bRECIPIENT_STATE_UNSPECIFIED\x10\x00\x12\x1a\n\x16RECIPIENT_STATE_QUEUED\x10\x01\x12\x1c\n\x18RECIPIENT_STATE_DEFERRED\x10\x02\x12\x1b\n\x17RECIPIENT_STATE_RELAYED\x10\x03\x12\x1d\n\x19RECIPIENT_STATE_DELIVERED\x10\x04\x12\x1a\n\x16RECIPIENT_STATE_FAILED\x10\x05\x12\x1d\n\x19RECIPIENT_STATE_CANCELLED\x10\x06\x12\x1b\n\x17RECIPIENT_STATE_UNKNOWN\x10\x07\x32\xa4\x04\n\x11SubmissionService\x12\x62\n\x0bSendMessage\x12\x1f.mailraft.v1.SendMessageRequest\x1a .mailraft.v1.SendMessageResponse\"\x10\xaa\xaa\xd2\x1b\x0b\x08\x0c\x12\x02\x03\x05\x18\x01:\x01\x05\x12[\n\tSaveDraft\x12\x1d.mailraft.v1.SaveDraftRequest\x1a\x1e.mailraft.v1.SaveDraftResponse\"\x0f\xaa\xaa\xd2\x1b\n\x08\x0c\x12\x02\x03\x05:\x02\x05\x03\x12i\n\rGetSubmission\x12!.mailraft.v1.GetSubmissionRequest\x1a\".mailraft.v1.GetSubmissionResponse\"\x11\xaa\xaa\xd2\x1b\x0c\x08\x0c\x12\x02\x03\x05\x18\x01:\x02\x05\x02\x12o\n\x0fListSubmissions\x12#.mailraft.v1.ListSubmissionsRequest\x1a$.mailraft.v1.ListSubmissionsResponse\"\x11\xaa\xaa\xd2\x1b\x0c\x08\x0c\x12\x02\x03\x05\x18\x01:\x02\x05\x02\x12r\n\x10\x43\x61ncelSubmission\x12$.mailraft.v1.CancelSubmissionRequest\x1a%.mailraft.v1.CancelSubmissionResponse\"\x11\xaa\xaa\xd2\x1b\x0c\x08\x0c\x12\x02\x03\x05\x18\x01:\x02\x05\x03\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1cmailraft/v1/submission.proto\x12\x0bmailraft.v1\x1a\x18mailraft/v1/common.proto\x1a\x19mailraft/v1/compose.proto\x1a\x19mailraft/v1/options.proto\"\xea\x02\n\nSubmission\x12\n\n\x02id\x18\x01 \x01(\t\x12\x12\n\nmessage_id\x18\x02 \x01(\t\x12\x11\n\tthread_id\x18\x03 \x01(\t\x12\x19\n\x11header_message_id\x18\x04 \x01(\t\x12\x11\n\tmail_from\x18\x05 \x01(\t\x12\x30\n\nrecipients\x18\x06 \x03(\x0b\x32\x1c.mailraft.v1.RecipientStatus\x12\x17\n\x0f\x63reated_time_ms\x18\x07 \x01(\x03\x12\x14\n\x0csend_time_ms\x18\x08 \x01(\x03\x12\x1b\n\x13\x64\x65legate_account_id\x18\t \x01(\t\x12\x19\n\x11\x63omplaint_time_ms\x18\n \x01(\x03\x12\x33\n\x06labels\x18\x0b \x03(\x0b\x32#.mailraft.v1.Submission.LabelsEntry\x1a-\n\x0bLabelsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"\xbf\x01\n\x0fRecipientStatus\x12\r\n\x05\x65mail\x18\x01 \x01(\t\x12*\n\x05state\x18\x02 \x01(\x0e\x32\x1b.mailraft.v1.RecipientState\x12\x13\n\x0bstatus_code\x18\x03 \x01(\t\x12\x0e\n\x06\x64\x65tail\x18\x04 \x01(\t\x12\x16\n\x0eupdate_time_ms\x18\x05 \x01(\x03\x12\x19\n\x11permanent_failure\x18\x06 \x01(\x08\x12\x19\n\x11\x63omplaint_time_ms\x18\x07 \x01(\x03\"\x9c\x03\n\x12SendMessageRequest\x12\x12\n\naccount_id\x18\x01 \x01(\t\x12\x12\n\nrequest_id\x18\x02 \x01(\x0c\x12\x30\n\rwrite_options\x18\x03 \x01(\x0b\x32\x19.mailraft.v1.WriteOptions\x12,\n\x06\x66ields\x18\x04 \x01(\x0b\x32\x1a.mailraft.v1.MessageFieldsH\x00\x12\r\n\x03raw\x18\x05 \x01(\x0cH\x00\x12\x11\n\x07\x62lob_id\x18\x06 \x01(\tH\x00\x12\x12\n\x08\x64raft_id\x18\x07 \x01(\tH\x00\x12\x11\n\tmail_from\x18\x08 \x01(\t\x12\x0f\n\x07rcpt_to\x18\t \x03(\t\x12\x14\n\x0csend_time_ms\x18\n \x01(\x03\x12\x18\n\x10replace_draft_id\x18\x0b \x01(\t\x12;\n\x06labels\x18\x0c \x03(\x0b\x32+.mailraft.v1.SendMessageRequest.LabelsEntry\x1a-\n\x0bLabelsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\x42\x08\n\x06source\"v\n\x13SendMessageResponse\x12\r\n\x05state\x18\x01 \x01(\t\x12#\n\x06served\x18\x02 \x01(\x0b\x32\x13.mailraft.v1.Served\x12+\n\nsubmission\x18\x03 \x01(\x0b\x32\x17.mailraft.v1.Submission\"\xb2\x01\n\x10SaveDraftRequest\x12\x12\n\naccount_id\x18\x01 \x01(\t\x12\x12\n\nrequest_id\x18\x02 \x01(\x0c\x12\x30\n\rwrite_options\x18\x03 \x01(\x0b\x32\x19.mailraft.v1.WriteOptions\x12*\n\x06\x66ields\x18\x04 \x01(\x0b\x32\x1a.mailraft.v1.MessageFields\x12\x18\n\x10replace_draft_id\x18\x05 \x01(\t\"l\n\x11SaveDraftResponse\x12\r\n\x05state\x18\x01 \x01(\t\x12#\n\x06served\x18\x02 \x01(\x0b\x32\x13.mailraft.v1.Served\x12\x10\n\x08\x64raft_id\x18\x03 \x01(\t\x12\x11\n\tthread_id\x18\x04 \x01(\t\"\x90\x01\n\x14GetSubmissionRequest\x12\x12\n\naccount_id\x18\x01 \x01(\t\x12.\n\x0cread_options\x18\x02 \x01(\x0b\x32\x18.mailraft.v1.ReadOptions\x12\x17\n\rsubmission_id\x18\x03 \x01(\tH\x00\x12\x14\n\nmessage_id\x18\x04 \x01(\tH\x00\x42\x05\n\x03key\"x\n\x15GetSubmissionResponse\x12\r\n\x05state\x18\x01 \x01(\t\x12#\n\x06served\x18\x02 \x01(\x0b\x32\x13.mailraft.v1.Served\x12+\n\nsubmission\x18\x03 \x01(\x0b\x32\x17.mailraft.v1.Submission\"\xb0\x01\n\x16ListSubmissionsRequest\x12\x12\n\naccount_id\x18\x01 \x01(\t\x12.\n\x0cread_options\x18\x02 \x01(\x0b\x32\x18.mailraft.v1.ReadOptions\x12\x11\n\tpage_size\x18\x03 \x01(\r\x12\x12\n\npage_token\x18\x04 \x01(\t\x12+\n\x06states\x18\x05 \x03(\x0e\x32\x1b.mailraft.v1.RecipientState\"\x94\x01\n\x17ListSubmissionsResponse\x12\r\n\x05state\x18\x01 \x01(\t\x12#\n\x06served\x18\x02 \x01(\x0b\x32\x13.mailraft.v1.Served\x12,\n\x0bsubmissions\x18\x03 \x03(\x0b\x32\x17.mailraft.v1.Submission\x12\x17\n\x0fnext_page_token\x18\x04 \x01(\t\"\x8a\x01\n\x17\x43\x61ncelSubmissionRequest\x12\x12\n\naccount_id\x18\x01 \x01(\t\x12\x12\n\nrequest_id\x18\x02 \x01(\x0c\x12\x30\n\rwrite_options\x18\x03 \x01(\x0b\x32\x19.mailraft.v1.WriteOptions\x12\x15\n\rsubmission_id\x18\x04 \x01(\t\"{\n\x18\x43\x61ncelSubmissionResponse\x12\r\n\x05state\x18\x01 \x01(\t\x12#\n\x06served\x18\x02 \x01(\x0b\x32\x13.mailraft.v1.Served\x12+\n\nsubmission\x18\x03 \x01(\x0b\x32\x17.mailraft.v1.Submission*\xff\x01\n\x0eRecipientState\x12\x1f\n\x1bRECIPIENT_STATE_UNSPECIFIED\x10\x00\x12\x1a\n\x16RECIPIENT_STATE_QUEUED\x10\x01\x12\x1c\n\x18RECIPIENT_STATE_DEFERRED\x10\x02\x12\x1b\n\x17RECIPIENT_STATE_RELAYED\x10\x03\x12\x1d\n\x19RECIPIENT_STATE_DELIVERED\x10\x04\x12\x1a\n\x16RECIPIENT_STATE_FAILED\x10\x05\x12\x1d\n\x19RECIPIENT_STATE_CANCELLED\x10\x06\x12\x1b\n\x17RECIPIENT_STATE_UNKNOWN\x10\x07\x32\xa4\x04\n\x11SubmissionService\x12\x62\n\x0bSendMessage\x12\x1f.mailraft.v1.SendMessageRequest\x1a .mailraft.v1.SendMessageResponse\"\x10\xaa\xaa\xd2\x1b\x0b\x08\x0c\x12\x02\x03\x05\x18\x01:\x01\x05\x12[\n\tSaveDraft\x12\x1d.mailraft.v1.SaveDraftRequest\x1a\x1e.mailraft.v1.SaveDraftResponse\"\x0f\xaa\xaa\xd2\x1b\n\x08\x0c\x12\x02\x03\x05:\x02\x05\x03\x12i\n\rGetSubmission\x12!.mailraft.v1.GetSubmissionRequest\x1a\".mailraft.v1.GetSubmissionResponse\"\x11\xaa\xaa\xd2\x1b\x0c\x08\x0c\x12\x02\x03\x05\x18\x01:\x02\x05\x02\x12o\n\x0fListSubmissions\x12#.mailraft.v1.ListSubmissionsRequest\x1a$.mailraft.v1.ListSubmissionsResponse\"\x11\xaa\xaa\xd2\x1b\x0c\x08\x0c\x12\x02\x03\x05\x18\x01:\x02\x05\x02\x12r\n\x10\x43\x61ncelSubmission\x12$.mailraft.v1.CancelSubmissionRequest\x1a%.mailraft.v1.CancelSubmissionResponse\"\x11\xaa\xaa\xd2\x1b\x0c\x08\x0c\x12\x02\x03\x05\x18\x01:\x02\x05\x03\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'mailraft.v1.submission_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
+  _globals['_SUBMISSION_LABELSENTRY']._loaded_options = None
+  _globals['_SUBMISSION_LABELSENTRY']._serialized_options = b'8\001'
+  _globals['_SENDMESSAGEREQUEST_LABELSENTRY']._loaded_options = None
+  _globals['_SENDMESSAGEREQUEST_LABELSENTRY']._serialized_options = b'8\001'
   _globals['_SUBMISSIONSERVICE'].methods_by_name['SendMessage']._loaded_options = None
   _globals['_SUBMISSIONSERVICE'].methods_by_name['SendMessage']._serialized_options = b'\252\252\322\033\013\010\014\022\002\003\005\030\001:\001\005'
   _globals['_SUBMISSIONSERVICE'].methods_by_name['SaveDraft']._loaded_options = None
@@ -44,32 +48,36 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_SUBMISSIONSERVICE'].methods_by_name['ListSubmissions']._serialized_options = b'\252\252\322\033\014\010\014\022\002\003\005\030\001:\002\005\002'
   _globals['_SUBMISSIONSERVICE'].methods_by_name['CancelSubmission']._loaded_options = None
   _globals['_SUBMISSIONSERVICE'].methods_by_name['CancelSubmission']._serialized_options = b'\252\252\322\033\014\010\014\022\002\003\005\030\001:\002\005\003'
-  _globals['_RECIPIENTSTATE']._serialized_start=2168
-  _globals['_RECIPIENTSTATE']._serialized_end=2423
+  _globals['_RECIPIENTSTATE']._serialized_start=2376
+  _globals['_RECIPIENTSTATE']._serialized_end=2631
   _globals['_SUBMISSION']._serialized_start=126
-  _globals['_SUBMISSION']._serialized_end=388
-  _globals['_RECIPIENTSTATUS']._serialized_start=391
-  _globals['_RECIPIENTSTATUS']._serialized_end=582
-  _globals['_SENDMESSAGEREQUEST']._serialized_start=585
-  _globals['_SENDMESSAGEREQUEST']._serialized_end=889
-  _globals['_SENDMESSAGERESPONSE']._serialized_start=891
-  _globals['_SENDMESSAGERESPONSE']._serialized_end=1009
-  _globals['_SAVEDRAFTREQUEST']._serialized_start=1012
-  _globals['_SAVEDRAFTREQUEST']._serialized_end=1190
-  _globals['_SAVEDRAFTRESPONSE']._serialized_start=1192
-  _globals['_SAVEDRAFTRESPONSE']._serialized_end=1300
-  _globals['_GETSUBMISSIONREQUEST']._serialized_start=1303
-  _globals['_GETSUBMISSIONREQUEST']._serialized_end=1447
-  _globals['_GETSUBMISSIONRESPONSE']._serialized_start=1449
-  _globals['_GETSUBMISSIONRESPONSE']._serialized_end=1569
-  _globals['_LISTSUBMISSIONSREQUEST']._serialized_start=1572
-  _globals['_LISTSUBMISSIONSREQUEST']._serialized_end=1748
-  _globals['_LISTSUBMISSIONSRESPONSE']._serialized_start=1751
-  _globals['_LISTSUBMISSIONSRESPONSE']._serialized_end=1899
-  _globals['_CANCELSUBMISSIONREQUEST']._serialized_start=1902
-  _globals['_CANCELSUBMISSIONREQUEST']._serialized_end=2040
-  _globals['_CANCELSUBMISSIONRESPONSE']._serialized_start=2042
-  _globals['_CANCELSUBMISSIONRESPONSE']._serialized_end=2165
-  _globals['_SUBMISSIONSERVICE']._serialized_start=2426
-  _globals['_SUBMISSIONSERVICE']._serialized_end=2974
+  _globals['_SUBMISSION']._serialized_end=488
+  _globals['_SUBMISSION_LABELSENTRY']._serialized_start=443
+  _globals['_SUBMISSION_LABELSENTRY']._serialized_end=488
+  _globals['_RECIPIENTSTATUS']._serialized_start=491
+  _globals['_RECIPIENTSTATUS']._serialized_end=682
+  _globals['_SENDMESSAGEREQUEST']._serialized_start=685
+  _globals['_SENDMESSAGEREQUEST']._serialized_end=1097
+  _globals['_SENDMESSAGEREQUEST_LABELSENTRY']._serialized_start=443
+  _globals['_SENDMESSAGEREQUEST_LABELSENTRY']._serialized_end=488
+  _globals['_SENDMESSAGERESPONSE']._serialized_start=1099
+  _globals['_SENDMESSAGERESPONSE']._serialized_end=1217
+  _globals['_SAVEDRAFTREQUEST']._serialized_start=1220
+  _globals['_SAVEDRAFTREQUEST']._serialized_end=1398
+  _globals['_SAVEDRAFTRESPONSE']._serialized_start=1400
+  _globals['_SAVEDRAFTRESPONSE']._serialized_end=1508
+  _globals['_GETSUBMISSIONREQUEST']._serialized_start=1511
+  _globals['_GETSUBMISSIONREQUEST']._serialized_end=1655
+  _globals['_GETSUBMISSIONRESPONSE']._serialized_start=1657
+  _globals['_GETSUBMISSIONRESPONSE']._serialized_end=1777
+  _globals['_LISTSUBMISSIONSREQUEST']._serialized_start=1780
+  _globals['_LISTSUBMISSIONSREQUEST']._serialized_end=1956
+  _globals['_LISTSUBMISSIONSRESPONSE']._serialized_start=1959
+  _globals['_LISTSUBMISSIONSRESPONSE']._serialized_end=2107
+  _globals['_CANCELSUBMISSIONREQUEST']._serialized_start=2110
+  _globals['_CANCELSUBMISSIONREQUEST']._serialized_end=2248
+  _globals['_CANCELSUBMISSIONRESPONSE']._serialized_start=2250
+  _globals['_CANCELSUBMISSIONRESPONSE']._serialized_end=2373
+  _globals['_SUBMISSIONSERVICE']._serialized_start=2634
+  _globals['_SUBMISSIONSERVICE']._serialized_end=3182
 # @@protoc_insertion_point(module_scope)

@@ -95,6 +95,26 @@ class Submission(_message.Message):
 
     DESCRIPTOR: _descriptor.Descriptor
 
+    @_typing.final
+    class LabelsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     ID_FIELD_NUMBER: _builtins.int
     MESSAGE_ID_FIELD_NUMBER: _builtins.int
     THREAD_ID_FIELD_NUMBER: _builtins.int
@@ -105,6 +125,7 @@ class Submission(_message.Message):
     SEND_TIME_MS_FIELD_NUMBER: _builtins.int
     DELEGATE_ACCOUNT_ID_FIELD_NUMBER: _builtins.int
     COMPLAINT_TIME_MS_FIELD_NUMBER: _builtins.int
+    LABELS_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """The ID stays the same if the account is renamed or restored."""
     message_id: _builtins.str
@@ -132,6 +153,10 @@ class Submission(_message.Message):
     def recipients(self) -> _containers.RepeatedCompositeFieldContainer[Global___RecipientStatus]:
         """The envelope recipients, including those of Bcc."""
 
+    @_builtins.property
+    def labels(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
+        """See SendMessageRequest.labels."""
+
     def __init__(
         self,
         *,
@@ -145,10 +170,11 @@ class Submission(_message.Message):
         send_time_ms: _builtins.int = ...,
         delegate_account_id: _builtins.str = ...,
         complaint_time_ms: _builtins.int = ...,
+        labels: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["complaint_time_ms", b"complaint_time_ms", "created_time_ms", b"created_time_ms", "delegate_account_id", b"delegate_account_id", "header_message_id", b"header_message_id", "id", b"id", "mail_from", b"mail_from", "message_id", b"message_id", "recipients", b"recipients", "send_time_ms", b"send_time_ms", "thread_id", b"thread_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["complaint_time_ms", b"complaint_time_ms", "created_time_ms", b"created_time_ms", "delegate_account_id", b"delegate_account_id", "header_message_id", b"header_message_id", "id", b"id", "labels", b"labels", "mail_from", b"mail_from", "message_id", b"message_id", "recipients", b"recipients", "send_time_ms", b"send_time_ms", "thread_id", b"thread_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -205,6 +231,26 @@ Global___RecipientStatus: _TypeAlias = RecipientStatus  # noqa: Y015
 class SendMessageRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
+    @_typing.final
+    class LabelsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     ACCOUNT_ID_FIELD_NUMBER: _builtins.int
     REQUEST_ID_FIELD_NUMBER: _builtins.int
     WRITE_OPTIONS_FIELD_NUMBER: _builtins.int
@@ -216,6 +262,7 @@ class SendMessageRequest(_message.Message):
     RCPT_TO_FIELD_NUMBER: _builtins.int
     SEND_TIME_MS_FIELD_NUMBER: _builtins.int
     REPLACE_DRAFT_ID_FIELD_NUMBER: _builtins.int
+    LABELS_FIELD_NUMBER: _builtins.int
     account_id: _builtins.str
     request_id: _builtins.bytes
     raw: _builtins.bytes
@@ -248,6 +295,13 @@ class SendMessageRequest(_message.Message):
         message has Resent- fields, the newest block of them provides both defaults.
         """
 
+    @_builtins.property
+    def labels(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
+        """The caller's own data, such as an order number, which the submission and its events in the feed
+        return. Labels are not transmitted. There are at most 16, with at most 1,024 bytes of UTF-8 in
+        all keys and values together, no empty key and no control characters. Requires feature level 7.
+        """
+
     def __init__(
         self,
         *,
@@ -262,10 +316,11 @@ class SendMessageRequest(_message.Message):
         rcpt_to: _abc.Iterable[_builtins.str] | None = ...,
         send_time_ms: _builtins.int = ...,
         replace_draft_id: _builtins.str = ...,
+        labels: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["blob_id", b"blob_id", "draft_id", b"draft_id", "fields", b"fields", "raw", b"raw", "source", b"source", "write_options", b"write_options"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["account_id", b"account_id", "blob_id", b"blob_id", "draft_id", b"draft_id", "fields", b"fields", "mail_from", b"mail_from", "raw", b"raw", "rcpt_to", b"rcpt_to", "replace_draft_id", b"replace_draft_id", "request_id", b"request_id", "send_time_ms", b"send_time_ms", "source", b"source", "write_options", b"write_options"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["account_id", b"account_id", "blob_id", b"blob_id", "draft_id", b"draft_id", "fields", b"fields", "labels", b"labels", "mail_from", b"mail_from", "raw", b"raw", "rcpt_to", b"rcpt_to", "replace_draft_id", b"replace_draft_id", "request_id", b"request_id", "send_time_ms", b"send_time_ms", "source", b"source", "write_options", b"write_options"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType_source: _TypeAlias = _typing.Literal["fields", "raw", "blob_id", "draft_id"]  # noqa: Y015
     _WhichOneofArgType_source: _TypeAlias = _typing.Literal["source", b"source"]  # noqa: Y015
@@ -377,7 +432,9 @@ class GetSubmissionRequest(_message.Message):
     account_id: _builtins.str
     submission_id: _builtins.str
     message_id: _builtins.str
-    """The `id` of a Sent copy. It selects the latest submission with that message's Message-ID."""
+    """The `id` of a Sent copy, which selects the latest submission with that message's Message-ID,
+    or the `id` of a bounce or a complaint, which selects the submission that it names.
+    """
     @_builtins.property
     def read_options(self) -> _common_pb2.ReadOptions: ...
     def __init__(
