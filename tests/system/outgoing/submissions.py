@@ -1,9 +1,9 @@
 """Submits mail through plain stubs, while nodes and gateways are killed and a shard splits.
 
 The run fails unless Postfix relays every mail to both of its recipients, and every request has one
-Sent copy, one event in the feed and the status RELAYED. It reports the repeated SMTP transfers, and
-fails if there are more of them than attempts with an unknown outcome. Before the first fault, it
-measures the time from a call to the relay's acceptance of the mail.
+Sent copy and the status RELAYED, with one event in the feed for the copy and for each recipient.
+It reports the repeated SMTP transfers, and fails if there are more of them than attempts with an
+unknown outcome. Before the first fault, it measures the time from a call to the relay's acceptance.
 """
 
 from __future__ import annotations
@@ -68,6 +68,7 @@ class SendingService:
     def __init__(self, channels: list[grpc.aio.Channel], rng: random.Random) -> None:
         self.accepted: dict[int, pb.Submission] = {}
         self.events: Counter[tuple[str, str]] = Counter()
+        self.relay_events: Counter[tuple[int, str]] = Counter()
         self.retries: Counter[str] = Counter()
         self.is_following = asyncio.Event()
         self._channels = channels
@@ -91,6 +92,7 @@ class SendingService:
         )
         request.fields.to.add(email=RECIPIENTS[0])
         request.fields.bcc.add(email=RECIPIENTS[1])
+        request.labels["number"] = str(number)
         request.fields.subject = f"mail {number}"
         request.fields.text = f".\nend of {number}\n"
         if number > QUIET_MAILS and number % 100 == 50:
@@ -109,20 +111,27 @@ class SendingService:
                 await asyncio.sleep(interval_s)
 
     async def follow_feed(self) -> None:
-        """Count the events of Sent copies, and resume from the cursor when the stream breaks."""
+        """Count the events of Sent copies and recipients, and resume when the stream breaks."""
         request = feed_pb2.WatchFeedRequest()
         request.filter.causes.append(change_pb2.CHANGE_CAUSE_SENT)
+        request.filter.causes.append(change_pb2.CHANGE_CAUSE_SUBMISSION_RELAYED)
         while True:
             stub = FeedServiceStub(self._random.choice(self._channels))
             try:
                 async for response in stub.WatchFeed(request):
-                    self.events.update(
-                        (each.account_id, each.message_id) for each in response.events
-                    )
+                    for event in response.events:
+                        self._count_event(event)
                     request.cursor = response.cursor
                     self.is_following.set()
             except grpc.aio.AioRpcError as error:
                 await self._pause_after(error)
+
+    def _count_event(self, event: feed_pb2.FeedEvent) -> None:
+        if event.HasField("submission"):
+            number = int(event.submission.labels["number"])
+            self.relay_events[number, event.submission.recipient.email] += 1
+        else:
+            self.events[event.account_id, event.message_id] += 1
 
     async def _pause_after(self, error: grpc.aio.AioRpcError) -> None:
         if error.code() not in RETRIED_CODES:
@@ -199,6 +208,14 @@ async def count_violations(site: Site, service: SendingService) -> Counter[str]:
         request = pb.GetSubmissionRequest(account_id=account, submission_id=submission.id)
         states = {each.state for each in (await service.call("GetSubmission", request)).recipients}
         violations["with a wrong status"] += states != {pb.RECIPIENT_STATE_RELAYED}
+    expected = Counter((number, each) for number in service.accepted for each in RECIPIENTS)
+    # The last statuses were stored just before the queue became empty.
+    with suppress(TimeoutError):
+        async with asyncio.timeout(DEADLINE_S):
+            while expected - service.relay_events:  # noqa: ASYNC110
+                await asyncio.sleep(0.5)
+    violations["recipients missed by the feed"] = (expected - service.relay_events).total()
+    violations["recipients repeated by the feed"] = (service.relay_events - expected).total()
     violations["unexpected messages or events"] = copies.total() + events.total()
     unknown = site.count_log_lines(*UNKNOWN_OUTCOMES)
     print(f"repeated SMTP transfers: {repeated}, after {unknown} attempts with an unknown outcome")
