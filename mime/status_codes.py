@@ -18,6 +18,32 @@ _EXPIRED: Final = re.compile(
 # These codes have the class 5 in practice, although the condition passes: a full mailbox, a full
 # mail system, congestion, and a message that has expired in a queue.
 _TRANSIENT_CONDITIONS: Final = ("5.2.2", "5.3.1", "5.4.5", "5.4.7")
+# These codes say that the mailbox or its domain does not exist, has moved or is disabled. RFC 7505
+# adds 5.1.10 for a domain that accepts no mail.
+_BAD_ADDRESS_CODES: Final = ("5.1.1", "5.1.2", "5.1.3", "5.1.6", "5.1.10", "5.2.1")
+# Servers use these codes for an unknown recipient, but also for many other failures.
+_VAGUE_CODES: Final = ("", "5.0.0", "5.1.0", "5.2.0", "5.3.0", "5.4.4", "5.5.0")
+_BAD_ADDRESS: Final = re.compile(
+    r"(?:user|recipient|mailbox|host) unknown|(?:unknown|invalid) (?:user|recipient|mailbox)"
+    r"|no such (?:user|recipient|mailbox|address)|unroute?able address"
+    r"|(?:user|recipient|mailbox|account|address) (?:does not exist|doesn't exist|not found)"
+    r"|host or domain name not found"
+)
+# Postfix refuses a sender in its reply to RCPT, and Gmail uses 5.2.1 for a rate limit.
+_OTHER_CAUSE: Final = re.compile(
+    r"\bsender(?:'s)? (?:address|domain|verif|rejected|denied|unknown)|\b(?:helo|ehlo) command"
+    r"|client host|in reply to mail from|after mail from|\bat a rate\b|rate limit"
+)
+
+
+def is_bad_address(status_code: str, diagnostic: str) -> bool:
+    """Return whether a failure says that the recipient's address accepts no mail at all."""
+    lowered = diagnostic.lower()
+    if _OTHER_CAUSE.search(lowered) or _MAILBOX_FULL.search(lowered):
+        return False
+    if status_code in _VAGUE_CODES:
+        return _BAD_ADDRESS.search(lowered) is not None
+    return status_code in _BAD_ADDRESS_CODES
 
 
 def is_permanent(status_code: str) -> bool:

@@ -106,6 +106,8 @@ class DataKind:
     collections: tuple[str, ...] = ()
     collections_level: int = feature_levels.RESERVED_COLLECTIONS
     treatments: Treatments
+    # Below this feature level, an import skips the documents, because gateways may ignore them.
+    import_level: int = feature_levels.DOCUMENTS
 
     # A limited certificate can read the content with `read`, and if this is set with `provision`.
     is_readable_with_provision: bool = False

@@ -21,7 +21,7 @@ import functools
 from dataclasses import replace
 from typing import Final
 
-from mailraft.wire import submissions
+from mailraft.wire import feature_levels, submissions
 from mailraft.wire.data_kinds import (
     DataKind,
     DelegateAccess,
@@ -192,6 +192,21 @@ KINDS: Final = (
         patterns=(submissions.FLOOR_DOCUMENT,),
         collections=("$submissions",),
         treatments=SUBMISSIONS.treatments,
+    ),
+    SUPPRESSIONS := replace(
+        SUBMISSIONS,
+        description="the suppression list",
+        patterns=(
+            submissions.SUPPRESSION_SWITCH,
+            *(f"{each}/" for each in submissions.SUPPRESSED_COLLECTIONS),
+        ),
+        collections=("$submissions/suppression", *submissions.SUPPRESSED_COLLECTIONS),
+        # Without its entry, an address that has complained would get mail again.
+        treatments=Treatments(_COPY, _ADD, _SKIP, _COPY),
+        # An import has the certificate of a service.
+        read_only_roles=(),
+        write_permissions=("modify", "send"),
+        import_level=feature_levels.SENDING_OPTIONS,
     ),
     # ---- Other records of gateways
     QUOTA_WARNINGS := DataKind(

@@ -575,6 +575,12 @@ class CertificateInUseError(FailedPreconditionError):
     reason = error_pb2.ERROR_REASON_CERTIFICATE_IN_USE
 
 
+class RecipientSuppressedError(FailedPreconditionError):
+    """Nothing was sent, because every recipient is on the account's suppression list."""
+
+    reason = error_pb2.ERROR_REASON_RECIPIENT_SUPPRESSED
+
+
 class InvalidArgumentError(MailraftError):
     """The request is invalid and must not be retried unchanged."""
 

@@ -155,6 +155,8 @@ UPLOAD_EVICTION = 7
 RESERVED_COLLECTIONS = 7
 # Submissions can have labels, and the feed records what became of them.
 SUBMISSION_EVENTS = 7
+# Gateways keep suppression lists, and mail can expire, be cancelled late and have no Sent copy.
+SENDING_OPTIONS = 7
 # This table maps each feature level to the release that introduced it.
 VERSIONS = MappingProxyType(
     {1: "0.2.0", 2: "0.3.0", 3: "0.4.0", 4: "0.5.0", 5: "0.6.0", 6: "0.7.0", 7: "0.8.0"}

@@ -4,13 +4,21 @@ from __future__ import annotations
 
 from typing import Final
 
+from google.protobuf.message import Message
+
+from mailraft.v1 import submission_pb2 as pb
 from mailraft.v1.submission_pb2 import SaveDraftRequest, SendMessageRequest
-from mailraft.wire import limits
+from mailraft.wire import feature_levels, limits
 
 # Applications have been free to name their own documents "submissions/...".
 PREFIX: Final = "$submissions/"
 LIMITS_DOCUMENT: Final = f"{PREFIX}limits"
 FLOOR_DOCUMENT: Final = f"{PREFIX}floor"
+SUPPRESSION_SWITCH: Final = f"{PREFIX}suppression/enabled"
+# The addresses of a suppression list are spread evenly, because one collection is too small.
+SUPPRESSED_PREFIX: Final = f"{PREFIX}suppressed-"
+SUPPRESSED_COLLECTIONS: Final = tuple(f"{SUPPRESSED_PREFIX}{number}" for number in range(4))
+SUPPRESSIONS_PER_CALL_MAX: Final = 500
 SUBMIT_KIND: Final = "submit"  # Only gateways with a relay process these queue entries.
 LOCAL_SUBMIT_KIND: Final = "submit-local"  # These are delivered without a relay.
 QUEUE_PREFIXES: Final = (f"queue/{SUBMIT_KIND}/", f"queue/{LOCAL_SUBMIT_KIND}/")
@@ -25,6 +33,19 @@ LOAD_TEST_DOMAIN: Final = "load-test.invalid"
 def is_load_test_account(account_id: str) -> bool:
     """Return whether an account belongs to a load test, whose mail must not reach the relay."""
     return account_id.endswith(f"@{LOAD_TEST_DOMAIN}")
+
+
+def get_required_level(request: Message) -> int:
+    """Return the feature level that a call to a gateway needs."""
+    match request:
+        case (
+            pb.GetSuppressionListRequest()
+            | pb.ListSuppressionsRequest()
+            | pb.UpdateSuppressionListRequest()
+        ):
+            return feature_levels.SENDING_OPTIONS
+        case _:
+            return feature_levels.GATEWAY_CALLS
 
 
 def includes_stored_content(request: SendMessageRequest | SaveDraftRequest) -> bool:

@@ -24,7 +24,7 @@ from mailraft.accounts.queue.entries import (
     EntryRef,
     now_ms,
 )
-from mailraft.accounts.submissions import batches, events, history, records, status
+from mailraft.accounts.submissions import batches, events, history, records, status, suppressions
 from mailraft.accounts.submissions.access import AccountAccess, call_store
 from mailraft.accounts.submissions.attachments import collect_chunks
 from mailraft.accounts.submissions.authorship import find_authorship
@@ -192,6 +192,7 @@ class Submitter:
             await rules.check_scope(access.account_id, record, scope)
         if not self._uses_relay(access):
             record = await refuse_remote_recipients(self._client, self._resolver, record)
+        record = await suppressions.refuse_recipients(access.store, access.account, record)
         if email is not None:
             return await self._queue_without_copy(access, request, record, message, email)
         response = await self._store(access, request, record, message)

@@ -73,6 +73,20 @@ async def find_batch(
     return None if others else latest
 
 
+async def is_only_batch(client: AsyncClient, account_id: str, record: SubmissionRecord) -> bool:
+    """Return whether it is known that no other submission has the Message-ID of a record."""
+    documents = client.list_documents(
+        account_id, _format_prefix(record.message_id), page_size=2, consistency=Consistency.LEASE
+    )
+    is_listed = False
+    async with aclosing(documents):
+        async for document in documents:
+            if document.name != format_name(record):
+                return False
+            is_listed = True
+    return is_listed
+
+
 def _format_prefix(message_id: str) -> str:
     return f"{PREFIX}{records.hash_message_id(message_id)}/"
 

@@ -160,14 +160,14 @@ def _list_authors(header: bytes) -> tuple[str, ...]:
 def _derive_envelope(header: bytes, request: SendMessageRequest) -> tuple[str, tuple[str, ...]]:
     resent = _get_newest_resent_block(header)
     if request.mail_from:
-        sender = _parse_envelope_address("mail_from", request.mail_from)
+        sender = parse_envelope_address("mail_from", request.mail_from)
     else:
         senders = _list_addresses(resent, ("resent-sender", "resent-from"))
         sender = (senders or _list_addresses(header, ("sender", "from")))[0]
     if len(request.rcpt_to) > RECIPIENTS_MAX:
         raise ComposeError("rcpt_to", f"must have at most {RECIPIENTS_MAX} addresses")
     if request.rcpt_to:
-        recipients = tuple(_parse_envelope_address("rcpt_to", each) for each in request.rcpt_to)
+        recipients = tuple(parse_envelope_address("rcpt_to", each) for each in request.rcpt_to)
     elif resent:
         recipients = _list_addresses(resent, [f"resent-{each}" for each in _RECIPIENT_FIELDS])
     else:
@@ -219,7 +219,8 @@ def _list_addresses(header: bytes, names: Iterable[str]) -> tuple[str, ...]:
     )
 
 
-def _parse_envelope_address(field: str, text: str) -> str:
+def parse_envelope_address(field: str, text: str) -> str:
+    """Return one address as it appears in an envelope, or raise ComposeError."""
     addresses = submitted.parse_address_list(field, text)
     if len(addresses) != 1:
         raise ComposeError(field, f"has {text[:100]!r}, which is not one address")

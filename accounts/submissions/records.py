@@ -28,6 +28,8 @@ LIFETIME_MS: Final = 30 * 86_400_000
 _DETAIL_MAX_BYTES: Final = 400  # The record of 1,000 recipients must fit into one document.
 _STATUS_CODE_MAX_CHARS: Final = 9
 _TIME_MAX_MS: Final = 2**48 - 1
+# A record omits these members unless they are set.
+_RARE_MEMBERS: Final = ("complaint_ms", "is_suppressed", "labels")
 _SUBMISSION_ID: Final = re.compile(r"[0-9a-f]{36}")
 
 
@@ -60,6 +62,7 @@ class RecipientRecord:
     # A delivery report can overtake the relay's reply. Its state then takes the place of RELAYED.
     reported_state: str = ""
     complaint_ms: int = 0  # This is the time of the first complaint by this recipient, or 0.
+    is_suppressed: bool = False  # The mail has failed because of the suppression list.
 
     @property
     def has_failed_permanently(self) -> bool:
@@ -135,7 +138,7 @@ def build_status(
 ) -> RecipientRecord:
     """Return the status that a recipient has from now on, with texts of bounded length."""
     status_code = status_code[:_STATUS_CODE_MAX_CHARS]
-    return RecipientRecord(address, state, status_code, _shorten(detail), now_ms())
+    return RecipientRecord(address, state, status_code, shorten_detail(detail), now_ms())
 
 
 def derive_submission_id(request_id: bytes) -> str:
@@ -174,10 +177,9 @@ def build_put(record: SubmissionRecord) -> PutDocument:
     members = asdict(record)
     del members["etag"]
     for each in (members, *members["recipients"]):
-        if not each["complaint_ms"]:  # Few records have a complaint.
-            del each["complaint_ms"]
-    if not record.labels:
-        del members["labels"]
+        for name in _RARE_MEMBERS:
+            if not each.get(name):
+                each.pop(name, None)
     return PutDocument(
         RECORDS_PREFIX + record.submission_id,
         _encode_json(members),
@@ -284,7 +286,8 @@ def _encode_json(value: object) -> bytes:
     return json.dumps(value, ensure_ascii=False, separators=(",", ":")).encode(errors="replace")
 
 
-def _shorten(detail: str) -> str:
+def shorten_detail(detail: str) -> str:
+    """Return a text as one line of bounded length."""
     line = "".join(each if each.isprintable() else " " for each in detail[:_DETAIL_MAX_BYTES])
     while len(_encode_json(line)) > _DETAIL_MAX_BYTES:
         line = line[:-10]

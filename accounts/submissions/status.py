@@ -97,6 +97,7 @@ def format_recipient(recipient: RecipientRecord, record: SubmissionRecord) -> pb
         update_time_ms=recipient.time_ms or record.created_ms,
         permanent_failure=recipient.has_failed_permanently,
         complaint_time_ms=recipient.complaint_ms,
+        suppressed=recipient.is_suppressed,
     )
 
 

@@ -37,7 +37,8 @@ class SubmissionCalls(ClientBase):
         implies. `send_at` schedules the message, and is taken as local time if it is naive.
         `labels` are the caller's own data, which the submission and its events in the feed return.
 
-        Raises SenderNotAllowedError, RateLimitedError, RelayNotConfiguredError or OverQuotaError.
+        Raises SenderNotAllowedError, RateLimitedError, RelayNotConfiguredError, OverQuotaError or
+        RecipientSuppressedError.
         """
         fields = build_fields(args)
         if sum(each is not None for each in (raw, blob_id, draft_id, fields)) != 1:
@@ -136,3 +137,53 @@ class SubmissionCalls(ClientBase):
         request = pb.CancelSubmissionRequest(account_id=account_id, submission_id=submission_id)
         response: pb.CancelSubmissionResponse = await self._write(request, args)
         return calls.require_level_met(response.served, response.submission)
+
+    async def get_suppression_list(
+        self, account_id: str, emails: Sequence[str] = (), **args: Unpack[ReadArgs]
+    ) -> pb.SuppressionList:
+        """Return whether a suppression list is on, its size, and its entries for `emails`."""
+        request = pb.GetSuppressionListRequest(
+            account_id=account_id, emails=calls.require_list(emails, "emails")
+        )
+        response: pb.GetSuppressionListResponse = await self._read(request, args)
+        return response.list
+
+    async def list_suppressions(
+        self, account_id: str, *, page_size: int = 0, **args: Unpack[ReadArgs]
+    ) -> AsyncGenerator[pb.Suppression, None]:
+        """Yield the entries of a suppression list. `deadline_s` applies to each page."""
+        page_token = ""
+        while True:
+            request = pb.ListSuppressionsRequest(
+                account_id=account_id, page_size=page_size, page_token=page_token
+            )
+            response: pb.ListSuppressionsResponse = await self._read(request, args)
+            for suppression in response.suppressions:
+                yield suppression
+            page_token = response.next_page_token
+            if not page_token:
+                return
+
+    async def update_suppression_list(
+        self,
+        account_id: str,
+        *,
+        enabled: bool | None = None,
+        add: Sequence[str] = (),
+        remove: Sequence[str] = (),
+        detail: str = "",
+        **args: Unpack[WriteArgs],
+    ) -> None:
+        """Turn a suppression list on or off, and add and remove up to 500 addresses in all.
+
+        `detail` is stored with the added addresses. Raises LimitReachedError if the list is full.
+        """
+        request = pb.UpdateSuppressionListRequest(
+            account_id=account_id,
+            enabled=enabled,
+            add=calls.require_list(add, "add"),
+            remove=calls.require_list(remove, "remove"),
+            detail=detail,
+        )
+        response: pb.UpdateSuppressionListResponse = await self._write(request, args)
+        calls.require_level_met(response.served, None)

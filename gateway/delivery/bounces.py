@@ -26,6 +26,7 @@ from mailraft.client import AsyncClient, Consistency, errors
 from mailraft.gateway.common.metrics import GatewayMetrics
 from mailraft.gateway.common.spool import SpooledMessage, SpoolExtent
 from mailraft.gateway.delivery.recipients import ResolvedRecipient
+from mailraft.gateway.delivery.suppressing import suppress_reported
 from mailraft.mime.delivery_reports import (
     ReportedRecipient,
     StatusNotification,
@@ -166,6 +167,7 @@ class BounceMatcher:
             updated, outcomes = _apply_results(report, record, is_sending=is_sending)
         if not outcomes:
             return
+        await suppress_reported(self._client, account_id, report, record, updated)
         change = events.build_status_put(updated, record)
         await write_once(self._client.write_documents, account_id, [change])
         for outcome, count in outcomes.items():

@@ -55,7 +55,7 @@ class RelayTransport:
         return_path = record.sender
         if self._sender.relay.verp:
             return_path = format_return_path(record, self._addresses.delimiter)
-        envelope = RelayEnvelope(return_path, record.list_pending(), record.submission_id)
+        envelope = RelayEnvelope(return_path, status.list_remaining(), record.submission_id)
         await self._sender.send(message, envelope, status)
 
 
@@ -79,7 +79,7 @@ class LocalTransport:
             claim.check()
             outcomes = await self._delivery.deliver_to_addresses(
                 status.record.sender,
-                status.record.list_pending(),
+                status.list_remaining(),
                 spool.get_extent_from(0),
                 _derive_request_id(status),
             )
@@ -87,6 +87,8 @@ class LocalTransport:
             code, _, text = each.reply.partition(" ")
             if each.outcome == "delivered" and each.forwarded_count and not each.accepted:
                 status.add([each.address], RecipientState.RELAYED, "2.0.0", "the mail is forwarded")
+            elif each.outcome == "refused" and not each.accepted and not each.forwarded_count:
+                status.add_refusal(each.address, SmtpReply(int(code), text))
             else:
                 status.add_reply(
                     [each.address], SmtpReply(int(code), text), RecipientState.DELIVERED

@@ -6,7 +6,7 @@ from __future__ import annotations
 from contextlib import AbstractAsyncContextManager
 
 from mailraft.accounts.addresses.resolver import AddressResolver
-from mailraft.accounts.submissions import cancellation, drafts, status
+from mailraft.accounts.submissions import cancellation, drafts, status, suppression_calls
 from mailraft.accounts.submissions.acceptance import Submitter
 from mailraft.accounts.submissions.composing import reads_stored_mail
 from mailraft.client import AsyncClient
@@ -62,6 +62,24 @@ class SubmissionServicer:
     ) -> pb.CancelSubmissionResponse:
         """Cancel a submission."""
         return await cancellation.cancel_submission(self._client, request)
+
+    async def GetSuppressionList(
+        self, request: pb.GetSuppressionListRequest, _call: GatewayCall
+    ) -> pb.GetSuppressionListResponse:
+        """Describe a suppression list, and look addresses up in it."""
+        return await suppression_calls.get_list(self._client, request)
+
+    async def ListSuppressions(
+        self, request: pb.ListSuppressionsRequest, _call: GatewayCall
+    ) -> pb.ListSuppressionsResponse:
+        """Return a page of a suppression list."""
+        return await suppression_calls.list_entries(self._client, request)
+
+    async def UpdateSuppressionList(
+        self, request: pb.UpdateSuppressionListRequest, _call: GatewayCall
+    ) -> pb.UpdateSuppressionListResponse:
+        """Change a suppression list."""
+        return await suppression_calls.update_list(self._client, request)
 
     def _limit_memory(
         self, request: pb.SendMessageRequest | pb.SaveDraftRequest

@@ -24,7 +24,7 @@ SUBMISSION_POLICY: Final = QueuePolicy(
     concurrency=16, poll_interval_s=5.0, claim_s=30.0, checks_store_clock=True
 )
 
-# A transport sends the mail to the pending recipients, and adds a result for each of them. If it
+# A transport sends the mail to the remaining recipients, and adds a result for each of them. If it
 # raises TemporaryError or PermanentError, that applies to those without a result.
 SubmissionTransport = Callable[[CheckedMessage, ReleaseStatus], Awaitable[None]]
 
@@ -61,7 +61,9 @@ class SubmissionHandler:
             return Completion("no recipient was pending")
         try:
             message = await self._check.admit(claim, status.record)
-            await self._transport(message, status)
+            status.results.update((each.address, each) for each in message.refusals)
+            if status.list_remaining():
+                await self._transport(message, status)
             await status.store_sent()
         except errors.SenderNotAllowedError as error:
             status.add(pending, RecipientState.FAILED, "5.7.1", str(error))

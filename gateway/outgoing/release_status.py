@@ -18,6 +18,7 @@ from mailraft.accounts.conflicts import retry_on_conflict
 from mailraft.accounts.retry import write_once
 from mailraft.accounts.submissions import events, records
 from mailraft.accounts.submissions.records import RecipientRecord, RecipientState, SubmissionRecord
+from mailraft.accounts.submissions.suppressions import SuppressedAddress, add_if_enabled
 from mailraft.client import ChangeCause, NewMessage, errors
 from mailraft.gateway.common.metrics import GatewayMetrics
 from mailraft.gateway.outgoing.failure_report import compose_failure_report
@@ -49,6 +50,10 @@ class ReleaseStatus(AttemptResults):
         self._metrics = metrics
         self._is_current = True
 
+    def list_remaining(self) -> list[str]:
+        """Return the pending recipients that have no result in this attempt."""
+        return [each for each in self.record.list_pending() if each not in self.results]
+
     async def store_sent(self) -> None:
         """Store who has the mail, and outlast an outage of the store, which would repeat it.
 
@@ -66,8 +71,18 @@ class ReleaseStatus(AttemptResults):
 
     async def store_all(self) -> None:
         """Store all results. Failures and their report are one write, so it appears only once."""
+        await self._suppress_bad_addresses()
         await retry_on_conflict("the submission", partial(self._store, self.results))
         self.claim.entry.attributes["recipients"] = "\n".join(self.record.list_pending())
+
+    async def _suppress_bad_addresses(self) -> None:
+        entries = [
+            SuppressedAddress.from_failure(self.record.submission_id, self.results[each])
+            for each in self.bad_addresses
+        ]
+        if entries:
+            await self.store_sent()  # An error of the next step must not repeat the mail.
+            await add_if_enabled(self.claim.client, self.claim.ref.account_id, entries)
 
     async def _store(self, results: Mapping[str, RecipientRecord]) -> None:
         client = self.claim.client

@@ -8,6 +8,7 @@ from dataclasses import replace
 from mailraft.accounts.submissions import records
 from mailraft.accounts.submissions.records import RecipientRecord, RecipientState
 from mailraft.gateway.outgoing.smtp import SmtpReply
+from mailraft.mime.status_codes import is_bad_address, select_status_code
 
 
 class AttemptResults:
@@ -16,6 +17,7 @@ class AttemptResults:
     def __init__(self) -> None:
         self.results: dict[str, RecipientRecord] = {}
         self.replies: dict[str, SmtpReply] = {}
+        self.bad_addresses: list[str] = []
 
     def add(
         self, addresses: Iterable[str], state: RecipientState, status_code: str, detail: str
@@ -37,6 +39,13 @@ class AttemptResults:
         self.add(
             addresses, success if reply.is_positive else failure, reply.status_code, str(reply)
         )
+
+    def add_refusal(self, address: str, reply: SmtpReply) -> None:
+        """Note a refusal that concerns one recipient, as opposed to the sender or the message."""
+        self.add_reply([address], reply)
+        status_code = select_status_code(reply.status_code, reply.text)
+        if reply.is_permanent and is_bad_address(status_code, reply.text):
+            self.bad_addresses.append(address)
 
     async def store_sent(self) -> None:
         """Store who has the mail so far. The results of a single recipient need no such step."""

@@ -158,7 +158,7 @@ async def _add_recipients(
         elif accepted and _is_recipient_limit(reply):
             break
         else:
-            status.add_reply([address], reply)
+            status.add_refusal(address, reply)
             refusals += 1
             if refusals == REFUSALS_PER_TRANSACTION_MAX:
                 break

@@ -9,8 +9,10 @@ from __future__ import annotations
 from collections.abc import AsyncGenerator
 from contextlib import aclosing
 
-from mailraft.accounts.submissions.records import SubmissionRecord
+from mailraft.accounts.renaming.intents import read_account
+from mailraft.accounts.submissions.records import RecipientRecord, SubmissionRecord
 from mailraft.accounts.submissions.senders import SenderRules
+from mailraft.accounts.submissions.suppressions import list_refusals
 from mailraft.gateway.outgoing.sender_check import SenderCheck
 from mailraft.gateway.queue.claim import Claim
 
@@ -20,6 +22,7 @@ class CheckedMessage:
 
     def __init__(self, claim: Claim, sender_check: SenderCheck, *, is_trusted: bool) -> None:
         self.claim = claim
+        self.refusals: list[RecipientRecord] = []  # These recipients must not get the message.
         self.is_8bit = False
         self.has_utf8_header = False
         self._sender_check = sender_check
@@ -74,13 +77,17 @@ class TransmissionCheck:
         """
         account_id = claim.ref.account_id
         is_trusted = self._sender_check.is_trusted(claim.entry.attributes)
+        message = CheckedMessage(claim, self._sender_check, is_trusted=is_trusted)
         if record is not None:
             assert self.senders is not None
-            await self.senders.check_record(account_id, record)
+            account = await read_account(claim.client, account_id)
+            await self.senders.check_record(account_id, record, account)
+            if account is not None:
+                message.refusals = await list_refusals(claim.client, account, record.list_pending())
         else:
             # The script of a disabled account still runs, and a redirect has a foreign sender.
             if self.senders is not None:
                 await self.senders.check_not_suspended(account_id)
             if not is_trusted:
                 await self._sender_check.check_envelope(claim)
-        return CheckedMessage(claim, self._sender_check, is_trusted=is_trusted)
+        return message

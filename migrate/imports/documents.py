@@ -28,7 +28,8 @@ from mailraft.migrate.imports.script_mailboxes import MailboxNameAdapter
 from mailraft.migrate.sources.sieve_scripts import SourceScripts
 from mailraft.migrate.sources.symlinks import ESCAPES_DIRECTORY, escapes_directory
 from mailraft.wire import errors, feature_levels
-from mailraft.wire.documents import is_portable, is_script_document
+from mailraft.wire.data_kinds import DataKind
+from mailraft.wire.documents import get_kind, is_portable, is_script_document
 
 _BATCH_SIZE = 64
 # The state records a script both as the source has it, under this prefix, and as it was stored.
@@ -61,7 +62,7 @@ async def import_documents(
     if script_import is not None:
         await script_import.run()
     if document_file is not None:
-        await _import_document_file(account, document_file)
+        await _import_document_file(account, document_file, level)
     return script_import
 
 
@@ -173,12 +174,13 @@ class ScriptImport:
         self._state.save_document_digests({ACTIVE_DOCUMENT: digest})
 
 
-async def _import_document_file(account: ImportAccount, path: Path) -> None:
+async def _import_document_file(account: ImportAccount, path: Path, level: int) -> None:
     skipped = account.report.skipped
     if escapes_directory(path.parent, path):
         skipped.append(f"{path.name}: {ESCAPES_DIRECTORY}")
         return
     entries = read_document_entries(path, skipped)
+    too_new: set[DataKind] = set()
     while batch := list(islice(entries, _BATCH_SIZE)):
         changed: dict[str, DocumentEntry] = {}
         for each in batch:
@@ -187,9 +189,16 @@ async def _import_document_file(account: ImportAccount, path: Path) -> None:
                 skipped.append(f"document {each.name!r}: documents of this kind are not imported")
             elif is_script_document(each.name) or 0 < each.expire_time_ms <= time.time() * 1000:
                 continue
+            elif (kind := get_kind(each.name)).import_level > level:
+                too_new.add(kind)
             elif _compute_entry_digest(each) != account.state.get_document_digest(each.name):
                 changed[each.name] = each
         await _import_entries(account, list(changed.values()))
+    for kind in too_new:
+        skipped.append(
+            f"{kind.description}: this needs feature level {kind.import_level}; "
+            "run `mailraft upgrade finalize` and import again"
+        )
 
 
 async def _import_entries(account: ImportAccount, entries: list[DocumentEntry]) -> None:

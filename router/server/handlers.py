@@ -17,7 +17,7 @@ from mailraft.router.core.methods import METHODS, ApiMethod, Duration, Route, ge
 from mailraft.router.server import buffered_uploads, downloads, feed, large_messages
 from mailraft.router.server.gateway_calls import GatewayForwarder, ServeGatewayCall
 from mailraft.v1 import blob_pb2, change_pb2, delivery_pb2, feed_pb2
-from mailraft.wire import errors, feature_levels, limits, metadata, principals
+from mailraft.wire import errors, limits, metadata, principals, submissions
 from mailraft.wire.deadlines import MARGIN_S, compute_time_budget
 from mailraft.wire.server import access
 from mailraft.wire.server.incoming import RequestStream, drain
@@ -84,7 +84,7 @@ def make_gateway_handler(
 
     async def call(request: Message, context: Context) -> Message:
         check_account(context, request)
-        await dispatcher.nodes.require_feature_level(feature_levels.GATEWAY_CALLS)
+        await dispatcher.nodes.require_feature_level(submissions.get_required_level(request))
         remaining_s = context.time_remaining()
         if remaining_s is None and (method.mutation or method.duration is Duration.LONG):
             remaining_s = limits.DEADLINE_MAX_MS / 1000

@@ -11,7 +11,7 @@ from imap_gateway import run_single_node
 from mailraft.accounts.addresses.resolver import AddressResolver
 from mailraft.accounts.domains.table import Domains
 from mailraft.accounts.queue.entries import now_ms
-from mailraft.accounts.submissions import cancellation, drafts, status
+from mailraft.accounts.submissions import cancellation, drafts, status, suppression_calls
 from mailraft.accounts.submissions.acceptance import Submitter
 from mailraft.client import AsyncClient, SendingState
 from mailraft.client.ids import request_ids
@@ -79,6 +79,28 @@ class SendingSite:
             account_id=ANN, request_id=request_ids.next(), submission_id=submission_id, **values
         )
         return (await cancellation.cancel_submission(self.client, request)).submission
+
+    async def update_suppressions(self, **values: Any) -> None:
+        """Change a suppression list."""
+        defaults = {"account_id": ANN, "request_id": request_ids.next()}
+        request = pb.UpdateSuppressionListRequest(**defaults | values)
+        await suppression_calls.update_list(self.client, request)
+
+    async def read_suppressions(
+        self, account_id: str = ANN, **values: Any
+    ) -> tuple[bool, list[str]]:
+        """Return whether a suppression list is on, and the sorted addresses of all its pages."""
+        listing = pb.ListSuppressionsRequest(account_id=account_id, **values)
+        addresses: list[str] = []
+        while True:
+            page = await suppression_calls.list_entries(self.client, listing)
+            addresses += [each.email for each in page.suppressions]
+            listing.page_token = page.next_page_token
+            if not listing.page_token:
+                break
+        request = pb.GetSuppressionListRequest(account_id=account_id)
+        response = await suppression_calls.get_list(self.client, request)
+        return response.list.enabled, sorted(addresses)
 
     async def list_queue(self, account_id: str = ANN) -> list[Document]:
         """Return the queue entries of an account."""

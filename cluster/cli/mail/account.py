@@ -20,6 +20,7 @@ from mailraft.cluster.cli.mail import (
     renaming,
     sending,
     sessions,
+    suppressions,
     tables,
 )
 from mailraft.cluster.cli.mail.admin_context import load_admin_context
@@ -348,6 +349,7 @@ app.command("check-password")(lookup.check_password)
 app.command("resolve")(lookup.resolve)
 app.command()(account_review.review)
 app.command("sending-limits")(sending.sending_limits)
+app.command()(suppressions.suppressions)
 app.command("disable")(sessions.disable)
 app.command("enable")(sessions.enable)
 app.command("import")(login.import_)

@@ -73,6 +73,7 @@ _SET_ERRORS: Final[Mapping[type[errors.MailraftError], str]] = {
     errors.MailboxHasChildrenError: "mailboxHasChild",
     errors.MailboxNotEmptyError: "mailboxHasEmail",
     errors.SubmissionStartedError: "cannotUnsend",
+    errors.RecipientSuppressedError: "forbiddenToSend",
     errors.RelayNotConfiguredError: "forbiddenToSend",
     errors.MailboxNotFoundError: "notFound",
     errors.MessageNotFoundError: "notFound",

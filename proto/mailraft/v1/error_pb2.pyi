@@ -160,6 +160,8 @@ class _ErrorReasonEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_ErrorReas
     """The submission cannot be cancelled, because its transmission has been attempted."""
     ERROR_REASON_CERTIFICATE_IN_USE: _ErrorReason.ValueType  # 84
     """The certificate cannot be revoked, because the caller or a quorum of nodes depends on it."""
+    ERROR_REASON_RECIPIENT_SUPPRESSED: _ErrorReason.ValueType  # 85
+    """Every recipient is on the account's suppression list, so nothing was sent or stored."""
     ERROR_REASON_BAD_FIELD: _ErrorReason.ValueType  # 100
     """--- INVALID_ARGUMENT: never retry.
 
@@ -370,6 +372,8 @@ ERROR_REASON_SUBMISSION_STARTED: ErrorReason.ValueType  # 83
 """The submission cannot be cancelled, because its transmission has been attempted."""
 ERROR_REASON_CERTIFICATE_IN_USE: ErrorReason.ValueType  # 84
 """The certificate cannot be revoked, because the caller or a quorum of nodes depends on it."""
+ERROR_REASON_RECIPIENT_SUPPRESSED: ErrorReason.ValueType  # 85
+"""Every recipient is on the account's suppression list, so nothing was sent or stored."""
 ERROR_REASON_BAD_FIELD: ErrorReason.ValueType  # 100
 """--- INVALID_ARGUMENT: never retry.
 

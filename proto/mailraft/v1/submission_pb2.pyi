@@ -87,6 +87,31 @@ restored from a backup in which the mail was still queued.
 """
 Global___RecipientState: _TypeAlias = RecipientState  # noqa: Y015
 
+class _SuppressionReason:
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
+
+class _SuppressionReasonEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_SuppressionReason.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
+    SUPPRESSION_REASON_UNSPECIFIED: _SuppressionReason.ValueType  # 0
+    SUPPRESSION_REASON_FAILURE: _SuppressionReason.ValueType  # 1
+    """Mail was refused or has bounced, because the mailbox or its domain does not exist or is disabled."""
+    SUPPRESSION_REASON_COMPLAINT: _SuppressionReason.ValueType  # 2
+    """The recipient has reported mail as spam."""
+    SUPPRESSION_REASON_MANUAL: _SuppressionReason.ValueType  # 3
+    """UpdateSuppressionList has added the address."""
+
+class SuppressionReason(_SuppressionReason, metaclass=_SuppressionReasonEnumTypeWrapper): ...
+
+SUPPRESSION_REASON_UNSPECIFIED: SuppressionReason.ValueType  # 0
+SUPPRESSION_REASON_FAILURE: SuppressionReason.ValueType  # 1
+"""Mail was refused or has bounced, because the mailbox or its domain does not exist or is disabled."""
+SUPPRESSION_REASON_COMPLAINT: SuppressionReason.ValueType  # 2
+"""The recipient has reported mail as spam."""
+SUPPRESSION_REASON_MANUAL: SuppressionReason.ValueType  # 3
+"""UpdateSuppressionList has added the address."""
+Global___SuppressionReason: _TypeAlias = SuppressionReason  # noqa: Y015
+
 @_typing.final
 class Submission(_message.Message):
     """A message that was accepted for sending. It is kept while it is queued, and then for 30 days after
@@ -193,6 +218,7 @@ class RecipientStatus(_message.Message):
     UPDATE_TIME_MS_FIELD_NUMBER: _builtins.int
     PERMANENT_FAILURE_FIELD_NUMBER: _builtins.int
     COMPLAINT_TIME_MS_FIELD_NUMBER: _builtins.int
+    SUPPRESSED_FIELD_NUMBER: _builtins.int
     email: _builtins.str
     state: Global___RecipientState.ValueType
     status_code: _builtins.str
@@ -208,6 +234,8 @@ class RecipientStatus(_message.Message):
     """
     complaint_time_ms: _builtins.int
     """The time at which the first complaint of this recipient arrived, or 0. It changes no state."""
+    suppressed: _builtins.bool
+    """True if the state is FAILED because the address was on the account's suppression list."""
     def __init__(
         self,
         *,
@@ -218,10 +246,11 @@ class RecipientStatus(_message.Message):
         update_time_ms: _builtins.int = ...,
         permanent_failure: _builtins.bool = ...,
         complaint_time_ms: _builtins.int = ...,
+        suppressed: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["complaint_time_ms", b"complaint_time_ms", "detail", b"detail", "email", b"email", "permanent_failure", b"permanent_failure", "state", b"state", "status_code", b"status_code", "update_time_ms", b"update_time_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["complaint_time_ms", b"complaint_time_ms", "detail", b"detail", "email", b"email", "permanent_failure", b"permanent_failure", "state", b"state", "status_code", b"status_code", "suppressed", b"suppressed", "update_time_ms", b"update_time_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -605,3 +634,265 @@ class CancelSubmissionResponse(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___CancelSubmissionResponse: _TypeAlias = CancelSubmissionResponse  # noqa: Y015
+
+@_typing.final
+class SuppressionList(_message.Message):
+    """The addresses to which an account sends no submissions. While the list is on, it gains the
+    addresses that do not exist or whose owners have complained. It is off in a new account.
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ENABLED_FIELD_NUMBER: _builtins.int
+    SIZE_FIELD_NUMBER: _builtins.int
+    MATCHES_FIELD_NUMBER: _builtins.int
+    enabled: _builtins.bool
+    size: _builtins.int
+    """The number of addresses. They are kept while the list is off, but have no effect then."""
+    @_builtins.property
+    def matches(self) -> _containers.RepeatedCompositeFieldContainer[Global___Suppression]:
+        """The entries of those requested addresses that are on the list, in the order of the request."""
+
+    def __init__(
+        self,
+        *,
+        enabled: _builtins.bool = ...,
+        size: _builtins.int = ...,
+        matches: _abc.Iterable[Global___Suppression] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["enabled", b"enabled", "matches", b"matches", "size", b"size"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___SuppressionList: _TypeAlias = SuppressionList  # noqa: Y015
+
+@_typing.final
+class Suppression(_message.Message):
+    """One address on a suppression list. It stays there until it is removed."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    EMAIL_FIELD_NUMBER: _builtins.int
+    REASON_FIELD_NUMBER: _builtins.int
+    CREATED_TIME_MS_FIELD_NUMBER: _builtins.int
+    SUBMISSION_ID_FIELD_NUMBER: _builtins.int
+    STATUS_CODE_FIELD_NUMBER: _builtins.int
+    DETAIL_FIELD_NUMBER: _builtins.int
+    email: _builtins.str
+    """Comparisons ignore the case of ASCII letters."""
+    reason: Global___SuppressionReason.ValueType
+    created_time_ms: _builtins.int
+    submission_id: _builtins.str
+    """The submission that has failed or caused the complaint. It may no longer exist."""
+    status_code: _builtins.str
+    """The enhanced status code (RFC 3463) of a failure."""
+    detail: _builtins.str
+    """The diagnostic of a failure, or the text with which the address was added."""
+    def __init__(
+        self,
+        *,
+        email: _builtins.str = ...,
+        reason: Global___SuppressionReason.ValueType = ...,
+        created_time_ms: _builtins.int = ...,
+        submission_id: _builtins.str = ...,
+        status_code: _builtins.str = ...,
+        detail: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["created_time_ms", b"created_time_ms", "detail", b"detail", "email", b"email", "reason", b"reason", "status_code", b"status_code", "submission_id", b"submission_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Suppression: _TypeAlias = Suppression  # noqa: Y015
+
+@_typing.final
+class GetSuppressionListRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ACCOUNT_ID_FIELD_NUMBER: _builtins.int
+    READ_OPTIONS_FIELD_NUMBER: _builtins.int
+    EMAILS_FIELD_NUMBER: _builtins.int
+    account_id: _builtins.str
+    @_builtins.property
+    def read_options(self) -> _common_pb2.ReadOptions: ...
+    @_builtins.property
+    def emails(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """At most 500 addresses to look up."""
+
+    def __init__(
+        self,
+        *,
+        account_id: _builtins.str = ...,
+        read_options: _common_pb2.ReadOptions | None = ...,
+        emails: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["read_options", b"read_options"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["account_id", b"account_id", "emails", b"emails", "read_options", b"read_options"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___GetSuppressionListRequest: _TypeAlias = GetSuppressionListRequest  # noqa: Y015
+
+@_typing.final
+class GetSuppressionListResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    STATE_FIELD_NUMBER: _builtins.int
+    SERVED_FIELD_NUMBER: _builtins.int
+    LIST_FIELD_NUMBER: _builtins.int
+    state: _builtins.str
+    @_builtins.property
+    def served(self) -> _common_pb2.Served: ...
+    @_builtins.property
+    def list(self) -> Global___SuppressionList: ...
+    def __init__(
+        self,
+        *,
+        state: _builtins.str = ...,
+        served: _common_pb2.Served | None = ...,
+        list: Global___SuppressionList | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["list", b"list", "served", b"served"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["list", b"list", "served", b"served", "state", b"state"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___GetSuppressionListResponse: _TypeAlias = GetSuppressionListResponse  # noqa: Y015
+
+@_typing.final
+class ListSuppressionsRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ACCOUNT_ID_FIELD_NUMBER: _builtins.int
+    READ_OPTIONS_FIELD_NUMBER: _builtins.int
+    PAGE_SIZE_FIELD_NUMBER: _builtins.int
+    PAGE_TOKEN_FIELD_NUMBER: _builtins.int
+    account_id: _builtins.str
+    page_size: _builtins.int
+    """At most 500, which is also the default."""
+    page_token: _builtins.str
+    @_builtins.property
+    def read_options(self) -> _common_pb2.ReadOptions: ...
+    def __init__(
+        self,
+        *,
+        account_id: _builtins.str = ...,
+        read_options: _common_pb2.ReadOptions | None = ...,
+        page_size: _builtins.int = ...,
+        page_token: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["read_options", b"read_options"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["account_id", b"account_id", "page_size", b"page_size", "page_token", b"page_token", "read_options", b"read_options"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ListSuppressionsRequest: _TypeAlias = ListSuppressionsRequest  # noqa: Y015
+
+@_typing.final
+class ListSuppressionsResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    STATE_FIELD_NUMBER: _builtins.int
+    SERVED_FIELD_NUMBER: _builtins.int
+    SUPPRESSIONS_FIELD_NUMBER: _builtins.int
+    NEXT_PAGE_TOKEN_FIELD_NUMBER: _builtins.int
+    state: _builtins.str
+    next_page_token: _builtins.str
+    @_builtins.property
+    def served(self) -> _common_pb2.Served: ...
+    @_builtins.property
+    def suppressions(self) -> _containers.RepeatedCompositeFieldContainer[Global___Suppression]: ...
+    def __init__(
+        self,
+        *,
+        state: _builtins.str = ...,
+        served: _common_pb2.Served | None = ...,
+        suppressions: _abc.Iterable[Global___Suppression] | None = ...,
+        next_page_token: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["served", b"served"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["next_page_token", b"next_page_token", "served", b"served", "state", b"state", "suppressions", b"suppressions"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ListSuppressionsResponse: _TypeAlias = ListSuppressionsResponse  # noqa: Y015
+
+@_typing.final
+class UpdateSuppressionListRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ACCOUNT_ID_FIELD_NUMBER: _builtins.int
+    REQUEST_ID_FIELD_NUMBER: _builtins.int
+    WRITE_OPTIONS_FIELD_NUMBER: _builtins.int
+    ENABLED_FIELD_NUMBER: _builtins.int
+    ADD_FIELD_NUMBER: _builtins.int
+    REMOVE_FIELD_NUMBER: _builtins.int
+    DETAIL_FIELD_NUMBER: _builtins.int
+    account_id: _builtins.str
+    request_id: _builtins.bytes
+    enabled: _builtins.bool
+    """Turns the list on or off. If absent, that stays as it is."""
+    detail: _builtins.str
+    """A text for the added entries, such as "unsubscribed". It is shortened to 400 bytes."""
+    @_builtins.property
+    def write_options(self) -> _common_pb2.WriteOptions: ...
+    @_builtins.property
+    def add(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The addresses to add. An existing entry is replaced. `add` and `remove` have at most 500
+        addresses together.
+        """
+
+    @_builtins.property
+    def remove(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The addresses to remove, which need not be on the list."""
+
+    def __init__(
+        self,
+        *,
+        account_id: _builtins.str = ...,
+        request_id: _builtins.bytes = ...,
+        write_options: _common_pb2.WriteOptions | None = ...,
+        enabled: _builtins.bool | None = ...,
+        add: _abc.Iterable[_builtins.str] | None = ...,
+        remove: _abc.Iterable[_builtins.str] | None = ...,
+        detail: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_enabled", b"_enabled", "enabled", b"enabled", "write_options", b"write_options"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_enabled", b"_enabled", "account_id", b"account_id", "add", b"add", "detail", b"detail", "enabled", b"enabled", "remove", b"remove", "request_id", b"request_id", "write_options", b"write_options"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__enabled: _TypeAlias = _typing.Literal["enabled"]  # noqa: Y015
+    _WhichOneofArgType__enabled: _TypeAlias = _typing.Literal["_enabled", b"_enabled"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__enabled) -> _WhichOneofReturnType__enabled | None: ...
+
+Global___UpdateSuppressionListRequest: _TypeAlias = UpdateSuppressionListRequest  # noqa: Y015
+
+@_typing.final
+class UpdateSuppressionListResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    STATE_FIELD_NUMBER: _builtins.int
+    SERVED_FIELD_NUMBER: _builtins.int
+    state: _builtins.str
+    @_builtins.property
+    def served(self) -> _common_pb2.Served: ...
+    def __init__(
+        self,
+        *,
+        state: _builtins.str = ...,
+        served: _common_pb2.Served | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["served", b"served"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["served", b"served", "state", b"state"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___UpdateSuppressionListResponse: _TypeAlias = UpdateSuppressionListResponse  # noqa: Y015

@@ -59,6 +59,21 @@ class SubmissionServiceStub:
                 request_serializer=mailraft_dot_v1_dot_submission__pb2.CancelSubmissionRequest.SerializeToString,
                 response_deserializer=mailraft_dot_v1_dot_submission__pb2.CancelSubmissionResponse.FromString,
                 _registered_method=True)
+        self.GetSuppressionList = channel.unary_unary(
+                '/mailraft.v1.SubmissionService/GetSuppressionList',
+                request_serializer=mailraft_dot_v1_dot_submission__pb2.GetSuppressionListRequest.SerializeToString,
+                response_deserializer=mailraft_dot_v1_dot_submission__pb2.GetSuppressionListResponse.FromString,
+                _registered_method=True)
+        self.ListSuppressions = channel.unary_unary(
+                '/mailraft.v1.SubmissionService/ListSuppressions',
+                request_serializer=mailraft_dot_v1_dot_submission__pb2.ListSuppressionsRequest.SerializeToString,
+                response_deserializer=mailraft_dot_v1_dot_submission__pb2.ListSuppressionsResponse.FromString,
+                _registered_method=True)
+        self.UpdateSuppressionList = channel.unary_unary(
+                '/mailraft.v1.SubmissionService/UpdateSuppressionList',
+                request_serializer=mailraft_dot_v1_dot_submission__pb2.UpdateSuppressionListRequest.SerializeToString,
+                response_deserializer=mailraft_dot_v1_dot_submission__pb2.UpdateSuppressionListResponse.FromString,
+                _registered_method=True)
 
 
 class SubmissionServiceServicer:
@@ -71,7 +86,8 @@ class SubmissionServiceServicer:
 
         A repeated request_id sends nothing, and returns the current status of its submission. Errors:
         SENDER_NOT_ALLOWED, RATE_LIMITED (a sending limit), RELAY_NOT_CONFIGURED, MESSAGE_NOT_FOUND,
-        BLOB_NOT_FOUND, MESSAGE_TOO_LARGE, OVER_QUOTA, LIMIT_REACHED, RIGHTS_MISSING.
+        BLOB_NOT_FOUND, MESSAGE_TOO_LARGE, OVER_QUOTA, LIMIT_REACHED, RIGHTS_MISSING,
+        RECIPIENT_SUPPRESSED, FEATURE_NOT_ENABLED.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -110,6 +126,32 @@ class SubmissionServiceServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def GetSuppressionList(self, request, context):
+        """Returns whether the suppression list of an account is on, its size, and the entries of given
+        addresses. A principal needs the right r in Sent. Requires feature level 7. Errors:
+        RIGHTS_MISSING, FEATURE_NOT_ENABLED.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ListSuppressions(self, request, context):
+        """Lists the entries of the suppression list in no particular order, with the same right and
+        level. Errors: BAD_PAGE_TOKEN, RIGHTS_MISSING, FEATURE_NOT_ENABLED.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def UpdateSuppressionList(self, request, context):
+        """Turns the suppression list on or off, and adds and removes addresses, in one atomic step. A
+        principal needs send_as and the right r in Sent. Requires feature level 7. Errors:
+        LIMIT_REACHED (about 200,000 addresses), RIGHTS_MISSING, FEATURE_NOT_ENABLED.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_SubmissionServiceServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -137,6 +179,21 @@ def add_SubmissionServiceServicer_to_server(servicer, server):
                     servicer.CancelSubmission,
                     request_deserializer=mailraft_dot_v1_dot_submission__pb2.CancelSubmissionRequest.FromString,
                     response_serializer=mailraft_dot_v1_dot_submission__pb2.CancelSubmissionResponse.SerializeToString,
+            ),
+            'GetSuppressionList': grpc.unary_unary_rpc_method_handler(
+                    servicer.GetSuppressionList,
+                    request_deserializer=mailraft_dot_v1_dot_submission__pb2.GetSuppressionListRequest.FromString,
+                    response_serializer=mailraft_dot_v1_dot_submission__pb2.GetSuppressionListResponse.SerializeToString,
+            ),
+            'ListSuppressions': grpc.unary_unary_rpc_method_handler(
+                    servicer.ListSuppressions,
+                    request_deserializer=mailraft_dot_v1_dot_submission__pb2.ListSuppressionsRequest.FromString,
+                    response_serializer=mailraft_dot_v1_dot_submission__pb2.ListSuppressionsResponse.SerializeToString,
+            ),
+            'UpdateSuppressionList': grpc.unary_unary_rpc_method_handler(
+                    servicer.UpdateSuppressionList,
+                    request_deserializer=mailraft_dot_v1_dot_submission__pb2.UpdateSuppressionListRequest.FromString,
+                    response_serializer=mailraft_dot_v1_dot_submission__pb2.UpdateSuppressionListResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -274,6 +331,87 @@ class SubmissionService:
             '/mailraft.v1.SubmissionService/CancelSubmission',
             mailraft_dot_v1_dot_submission__pb2.CancelSubmissionRequest.SerializeToString,
             mailraft_dot_v1_dot_submission__pb2.CancelSubmissionResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def GetSuppressionList(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/mailraft.v1.SubmissionService/GetSuppressionList',
+            mailraft_dot_v1_dot_submission__pb2.GetSuppressionListRequest.SerializeToString,
+            mailraft_dot_v1_dot_submission__pb2.GetSuppressionListResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ListSuppressions(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/mailraft.v1.SubmissionService/ListSuppressions',
+            mailraft_dot_v1_dot_submission__pb2.ListSuppressionsRequest.SerializeToString,
+            mailraft_dot_v1_dot_submission__pb2.ListSuppressionsResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def UpdateSuppressionList(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/mailraft.v1.SubmissionService/UpdateSuppressionList',
+            mailraft_dot_v1_dot_submission__pb2.UpdateSuppressionListRequest.SerializeToString,
+            mailraft_dot_v1_dot_submission__pb2.UpdateSuppressionListResponse.FromString,
             options,
             channel_credentials,
             insecure,

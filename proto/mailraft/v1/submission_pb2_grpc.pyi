@@ -51,7 +51,8 @@ class SubmissionServiceStub:
 
     A repeated request_id sends nothing, and returns the current status of its submission. Errors:
     SENDER_NOT_ALLOWED, RATE_LIMITED (a sending limit), RELAY_NOT_CONFIGURED, MESSAGE_NOT_FOUND,
-    BLOB_NOT_FOUND, MESSAGE_TOO_LARGE, OVER_QUOTA, LIMIT_REACHED, RIGHTS_MISSING.
+    BLOB_NOT_FOUND, MESSAGE_TOO_LARGE, OVER_QUOTA, LIMIT_REACHED, RIGHTS_MISSING,
+    RECIPIENT_SUPPRESSED, FEATURE_NOT_ENABLED.
     """
     SaveDraft: _grpc.UnaryUnaryMultiCallable[_submission_pb2.SaveDraftRequest, _submission_pb2.SaveDraftResponse]
     """Composes a message and stores it in the Drafts mailbox, with the keywords $draft and $seen. It
@@ -69,6 +70,20 @@ class SubmissionServiceStub:
     draft with a new ID. Cancelling it again changes nothing. A principal needs send_as. Errors:
     SUBMISSION_NOT_FOUND, SUBMISSION_STARTED, RIGHTS_MISSING.
     """
+    GetSuppressionList: _grpc.UnaryUnaryMultiCallable[_submission_pb2.GetSuppressionListRequest, _submission_pb2.GetSuppressionListResponse]
+    """Returns whether the suppression list of an account is on, its size, and the entries of given
+    addresses. A principal needs the right r in Sent. Requires feature level 7. Errors:
+    RIGHTS_MISSING, FEATURE_NOT_ENABLED.
+    """
+    ListSuppressions: _grpc.UnaryUnaryMultiCallable[_submission_pb2.ListSuppressionsRequest, _submission_pb2.ListSuppressionsResponse]
+    """Lists the entries of the suppression list in no particular order, with the same right and
+    level. Errors: BAD_PAGE_TOKEN, RIGHTS_MISSING, FEATURE_NOT_ENABLED.
+    """
+    UpdateSuppressionList: _grpc.UnaryUnaryMultiCallable[_submission_pb2.UpdateSuppressionListRequest, _submission_pb2.UpdateSuppressionListResponse]
+    """Turns the suppression list on or off, and adds and removes addresses, in one atomic step. A
+    principal needs send_as and the right r in Sent. Requires feature level 7. Errors:
+    LIMIT_REACHED (about 200,000 addresses), RIGHTS_MISSING, FEATURE_NOT_ENABLED.
+    """
 
 @_typing.type_check_only
 class SubmissionServiceAsyncStub(SubmissionServiceStub):
@@ -80,7 +95,8 @@ class SubmissionServiceAsyncStub(SubmissionServiceStub):
 
     A repeated request_id sends nothing, and returns the current status of its submission. Errors:
     SENDER_NOT_ALLOWED, RATE_LIMITED (a sending limit), RELAY_NOT_CONFIGURED, MESSAGE_NOT_FOUND,
-    BLOB_NOT_FOUND, MESSAGE_TOO_LARGE, OVER_QUOTA, LIMIT_REACHED, RIGHTS_MISSING.
+    BLOB_NOT_FOUND, MESSAGE_TOO_LARGE, OVER_QUOTA, LIMIT_REACHED, RIGHTS_MISSING,
+    RECIPIENT_SUPPRESSED, FEATURE_NOT_ENABLED.
     """
     SaveDraft: _aio.UnaryUnaryMultiCallable[_submission_pb2.SaveDraftRequest, _submission_pb2.SaveDraftResponse]  # type: ignore[assignment]
     """Composes a message and stores it in the Drafts mailbox, with the keywords $draft and $seen. It
@@ -98,6 +114,20 @@ class SubmissionServiceAsyncStub(SubmissionServiceStub):
     draft with a new ID. Cancelling it again changes nothing. A principal needs send_as. Errors:
     SUBMISSION_NOT_FOUND, SUBMISSION_STARTED, RIGHTS_MISSING.
     """
+    GetSuppressionList: _aio.UnaryUnaryMultiCallable[_submission_pb2.GetSuppressionListRequest, _submission_pb2.GetSuppressionListResponse]  # type: ignore[assignment]
+    """Returns whether the suppression list of an account is on, its size, and the entries of given
+    addresses. A principal needs the right r in Sent. Requires feature level 7. Errors:
+    RIGHTS_MISSING, FEATURE_NOT_ENABLED.
+    """
+    ListSuppressions: _aio.UnaryUnaryMultiCallable[_submission_pb2.ListSuppressionsRequest, _submission_pb2.ListSuppressionsResponse]  # type: ignore[assignment]
+    """Lists the entries of the suppression list in no particular order, with the same right and
+    level. Errors: BAD_PAGE_TOKEN, RIGHTS_MISSING, FEATURE_NOT_ENABLED.
+    """
+    UpdateSuppressionList: _aio.UnaryUnaryMultiCallable[_submission_pb2.UpdateSuppressionListRequest, _submission_pb2.UpdateSuppressionListResponse]  # type: ignore[assignment]
+    """Turns the suppression list on or off, and adds and removes addresses, in one atomic step. A
+    principal needs send_as and the right r in Sent. Requires feature level 7. Errors:
+    LIMIT_REACHED (about 200,000 addresses), RIGHTS_MISSING, FEATURE_NOT_ENABLED.
+    """
 
 class SubmissionServiceServicer(metaclass=_abc_1.ABCMeta):
     @_abc_1.abstractmethod
@@ -112,7 +142,8 @@ class SubmissionServiceServicer(metaclass=_abc_1.ABCMeta):
 
         A repeated request_id sends nothing, and returns the current status of its submission. Errors:
         SENDER_NOT_ALLOWED, RATE_LIMITED (a sending limit), RELAY_NOT_CONFIGURED, MESSAGE_NOT_FOUND,
-        BLOB_NOT_FOUND, MESSAGE_TOO_LARGE, OVER_QUOTA, LIMIT_REACHED, RIGHTS_MISSING.
+        BLOB_NOT_FOUND, MESSAGE_TOO_LARGE, OVER_QUOTA, LIMIT_REACHED, RIGHTS_MISSING,
+        RECIPIENT_SUPPRESSED, FEATURE_NOT_ENABLED.
         """
 
     @_abc_1.abstractmethod
@@ -153,6 +184,38 @@ class SubmissionServiceServicer(metaclass=_abc_1.ABCMeta):
         """Cancels a submission before the first attempt to transmit it, and turns its Sent copy into a
         draft with a new ID. Cancelling it again changes nothing. A principal needs send_as. Errors:
         SUBMISSION_NOT_FOUND, SUBMISSION_STARTED, RIGHTS_MISSING.
+        """
+
+    @_abc_1.abstractmethod
+    def GetSuppressionList(
+        self,
+        request: _submission_pb2.GetSuppressionListRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_submission_pb2.GetSuppressionListResponse, _abc.Awaitable[_submission_pb2.GetSuppressionListResponse]]:
+        """Returns whether the suppression list of an account is on, its size, and the entries of given
+        addresses. A principal needs the right r in Sent. Requires feature level 7. Errors:
+        RIGHTS_MISSING, FEATURE_NOT_ENABLED.
+        """
+
+    @_abc_1.abstractmethod
+    def ListSuppressions(
+        self,
+        request: _submission_pb2.ListSuppressionsRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_submission_pb2.ListSuppressionsResponse, _abc.Awaitable[_submission_pb2.ListSuppressionsResponse]]:
+        """Lists the entries of the suppression list in no particular order, with the same right and
+        level. Errors: BAD_PAGE_TOKEN, RIGHTS_MISSING, FEATURE_NOT_ENABLED.
+        """
+
+    @_abc_1.abstractmethod
+    def UpdateSuppressionList(
+        self,
+        request: _submission_pb2.UpdateSuppressionListRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_submission_pb2.UpdateSuppressionListResponse, _abc.Awaitable[_submission_pb2.UpdateSuppressionListResponse]]:
+        """Turns the suppression list on or off, and adds and removes addresses, in one atomic step. A
+        principal needs send_as and the right r in Sent. Requires feature level 7. Errors:
+        LIMIT_REACHED (about 200,000 addresses), RIGHTS_MISSING, FEATURE_NOT_ENABLED.
         """
 
 def add_SubmissionServiceServicer_to_server(servicer: SubmissionServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -265,6 +265,7 @@ def test_every_rpc_has_a_rule():
     listed |= {"DeliverToAddresses", "LogIn", "ResolveUser", "ProvisionAccount", "ChangePassword"}
     listed |= {"GetOutOfOffice", "UpdateOutOfOffice"}
     listed |= {"SendMessage", "SaveDraft", "GetSubmission", "ListSubmissions", "CancelSubmission"}
+    listed |= {"GetSuppressionList", "ListSuppressions", "UpdateSuppressionList"}
     without_mail = {"AdminService", "ClusterService", "JobService"}
     assert listed <= METHODS.keys()
     for rpc, (_, method) in METHODS.items():

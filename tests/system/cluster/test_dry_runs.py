@@ -58,6 +58,7 @@ ARGUMENTS = {
     "mail deliver": "message.eml --to alice --to carol --create",
     "mail send": "alice outgoing.eml",
     "account sending-limits": "alice --per-day 5",
+    "account suppressions": "alice --enable --add zoe@remote.test",
     "mail undelete": "alice --since 1d",
     "mail move": "alice Work all",
     "mail copy": "alice Work all",

@@ -62,7 +62,8 @@ def test_replicas_agree_on_the_columns_that_the_state_machine_reads() -> None:
     """These values are part of the meaning of log entries, so a release fixes them."""
     general = """
         $identities $submissions $submissions/batches $submissions/message-ids $submissions/records
-        copy/journal
+        $submissions/suppression $submissions/suppressed-0 $submissions/suppressed-1
+        $submissions/suppressed-2 $submissions/suppressed-3 copy/journal
         former-names learning learning/lessons pop3/uidls queue/learn queue/move queue/smtp
         queue/submit queue/submit-local quota restore shares shares/views sieve sieve/duplicate
         sieve/out-of-office sieve/rejected sieve/scripts sieve/vacation web web/admins web/links
@@ -168,6 +169,7 @@ def test_a_listing_needs_every_kind_below_its_prefix(prefix: str, is_readable: b
         ("queue/submit/a", "gateway"),
         ("$submissions/records/a", "gateway"),
         ("$submissions/limits", ""),
+        ("$submissions/suppressed-0/a", "gateway service"),
         ("$submissions/floor", "gateway service"),
     ],
 )

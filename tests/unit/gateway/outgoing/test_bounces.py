@@ -25,11 +25,11 @@ from mailraft.gateway.delivery.bounces import BounceMatcher
 from mailraft.mime.delivery_reports import parse_status_notification
 from mailraft.v1 import common_pb2, rights_pb2
 from released_mail import ANNA, BOB, CAROL, DAVE, ReleaseSite, run_release_site
+from returned_reports import build_complaint, build_report
 from scripted_relay import wait_until
 
 RELAYED = "RELAYED 2.0.0"
 FAILED = "FAILED 5.1.1"
-STATUS_CODES = {"failed": "5.1.1", "delayed": "4.4.1", "delivered": "2.0.0", "relayed": "2.0.0"}
 
 
 @pytest.fixture
@@ -38,35 +38,6 @@ async def site(tmp_path: Path) -> AsyncIterator[ReleaseSite]:
     async with run_release_site(tmp_path) as running:
         await running.start_gateway()
         yield running
-
-
-def build_report(
-    envelope_id: str, recipient: str = CAROL, action: str = "failed", message_id: str = "other@x"
-) -> bytes:
-    """Return the report of a server to which the recipient's mail was forwarded."""
-    return f"""Content-Type: Multipart/Report; report-type=delivery-status;
- boundary="b/1"
-
---b/1
-
-This is the explanation.
---b/1
-Content-Type: message/delivery-status
-
-Reporting-MTA: dns; mx.example.com
-Original-Envelope-Id: {envelope_id}
-
-Original-Recipient: rfc822;{recipient.upper()}
-Final-Recipient: rfc822; forwarded@example.net
-Action: {action}
-Status: {STATUS_CODES[action]} (a comment)
-
---b/1
-Content-Type: text/rfc822-headers
-
-Message-ID: <{message_id.strip("<>")}>
---b/1--
-""".replace("\n", "\r\n").encode()
 
 
 async def test_reports_update_their_recipient(site: ReleaseSite) -> None:
@@ -198,16 +169,6 @@ def build_text_bounce(recipient: str, message_id: str, author: str = "MAILER-DAE
     return (
         f"From: {author}\r\n\r\nYour mail could not be delivered.\r\n\r\n<{recipient}>: "
         f"552 5.2.2 no space\r\n\r\nMessage-ID: <{message_id}>\r\nTo: {CAROL}, {DAVE}\r\n"
-    ).encode()
-
-
-def build_complaint(message_id: str, recipient: str = "redacted@example.com") -> bytes:
-    """Return an abuse report (RFC 5965)."""
-    return (
-        "Content-Type: multipart/report; report-type=feedback-report; boundary=b\r\n\r\n"
-        "--b\r\nContent-Type: message/feedback-report\r\n\r\n"
-        f"Feedback-Type: abuse\r\nOriginal-Rcpt-To: <{recipient}>\r\n"
-        f"--b\r\nContent-Type: message/rfc822\r\n\r\nMessage-ID: <{message_id}>\r\n--b--\r\n"
     ).encode()
 
 
