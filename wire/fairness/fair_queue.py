@@ -25,6 +25,7 @@ from types import TracebackType
 from typing import Final
 
 from mailraft.wire import errors
+from mailraft.wire.fairness.queue_trend import QueueTrend
 from mailraft.wire.fairness.seat_limit import PROBE_MIN_S, Baseline, SeatLimit
 from mailraft.wire.fairness.usage import CallTotals, DecayingCount, UsageLedger, process_usage
 
@@ -137,6 +138,7 @@ class _Backlog:
         "misses_until_s",
         "overloaded_until_s",
         "starts",
+        "trend",
     )
 
     def __init__(self) -> None:
@@ -147,6 +149,7 @@ class _Backlog:
         self.misses_until_s = -math.inf
         self.overloaded_until_s = -math.inf
         self.starts = DecayingCount()
+        self.trend = QueueTrend()
 
     def estimate_wait_s(self, account: _Flow, now_s: float) -> float:
         """Return the time that the calls need whose turn comes before an account's next one."""
@@ -163,6 +166,7 @@ class _Caller(_Flow):
         "busy_s",
         "is_relay",
         "overloaded_until_s",
+        "read_trend",
         "rivals",
         "totals",
         "turns",
@@ -174,6 +178,7 @@ class _Caller(_Flow):
         self.accounts: dict[str, _Flow] = {}
         self.backlogs: dict[_Bulkhead, _Backlog] = {}
         self.turns: OrderedDict[_Bulkhead, _Backlog] = OrderedDict()  # These have waiting calls.
+        self.read_trend = QueueTrend()  # This describes the calls that have not been read yet.
         self.rivals = _Rivals()
         self.busy_s = -math.inf
         self.is_relay = False
@@ -184,6 +189,9 @@ class _Caller(_Flow):
         if backlog is None:
             backlog = self.backlogs[bulkhead] = _Backlog()
         return backlog
+
+    def prolong_overload(self, now_s: float) -> None:
+        self.overloaded_until_s = max(self.overloaded_until_s, now_s + UNREAD_OVERLOADED_S)
 
     def record_miss(self, bulkhead: _Bulkhead, now_s: float) -> None:
         """Count a missed deadline or a refusal. A queue stays overloaded while those continue."""
@@ -332,11 +340,26 @@ class FairQueue:
         await seat.wait()
         return seat
 
+    def record_read_wait(
+        self, caller: str, wait_s: float, budget_s: float, *, unread_before: int, unread: int
+    ) -> None:
+        """Record how long a call has waited to be read, and its caller's unread calls then and now.
+
+        A saturated event loop reads slowly, so the calls queue there instead of here.
+        """
+        owner = self._callers.get(caller) or self._add_caller(caller)
+        length = unread + owner.demand
+        owner.read_trend.record_wait(wait_s, budget_s, length)
+        next_wait_s = wait_s * unread / max(unread_before, 1)
+        is_too_long = next_wait_s > OVERLOADED_WAIT_FRACTION * budget_s
+        if is_too_long and owner.read_trend.is_growing(length):
+            owner.prolong_overload(self._now())
+
     def record_unread_refusal(self, caller: str) -> None:
         """Count a call that was refused only because its caller `is_overloaded`."""
         owner = self._callers[caller]
         now_s = self._now()
-        owner.overloaded_until_s = max(owner.overloaded_until_s, now_s + UNREAD_OVERLOADED_S)
+        owner.prolong_overload(now_s)
         self._usage.record_refusal(owner.totals, "", now_s)
 
     def record_refusal(self, caller: str, account: str = "") -> None:
@@ -406,6 +429,7 @@ class FairQueue:
         if backlog := seat.caller.backlogs.get(seat.bulkhead):
             backlog.starts.add(1.0, now_s)
             backlog.last_wait_s = now_s - seat.arrival_s
+            backlog.trend.record_wait(backlog.last_wait_s, seat.budget_s, backlog.count)
         for each in (seat.bulkhead, seat.caller, seat.account):
             if each.limit is not None:
                 each.limit.record_start(each.running, now_s)
@@ -419,7 +443,8 @@ class FairQueue:
         is_overloaded = now_s < backlog.overloaded_until_s
         if is_overloaded or backlog.last_wait_s > STANDING_WAIT_FRACTION * seat.budget_s:
             wait_s = backlog.estimate_wait_s(seat.account, now_s)
-            fraction = OVERLOADED_WAIT_FRACTION if is_overloaded else WAIT_FRACTION
+            is_lasting = is_overloaded or backlog.trend.is_growing(backlog.count)
+            fraction = OVERLOADED_WAIT_FRACTION if is_lasting else WAIT_FRACTION
             if wait_s > fraction * seat.budget_s:
                 raise self._refuse(seat, backlog, wait_s)
         loop = asyncio.get_running_loop()

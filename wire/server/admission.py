@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import functools
 import math
+import time
 from collections import Counter
 from collections.abc import Awaitable, Callable, Hashable
 from typing import Any, Final, NamedTuple
@@ -185,8 +186,19 @@ class MethodAdmission:
         if ticket := gate.try_enter(open_call.caller, may_be_large=may_be_large):
             return ticket
         self._server.remember_peer(open_call, context)
+        budget_s = _get_budget_s(context)
+        unread_before = gate.count_unread(open_call.caller)
+        arrival_s = time.monotonic()
         async with large_requests.limit_wait():
-            return await gate.enter(open_call.caller, may_be_large=may_be_large)
+            ticket = await gate.enter(open_call.caller, may_be_large=may_be_large)
+        self._server.queue.record_read_wait(
+            open_call.caller,
+            time.monotonic() - arrival_s,
+            budget_s,
+            unread_before=unread_before,
+            unread=gate.count_unread(open_call.caller),
+        )
+        return ticket
 
     async def _receive_mail(self, open_call: OpenCall, context: Any) -> bytes:
         """Read a request that may be large. A large one keeps its place until its work starts."""
