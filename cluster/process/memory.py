@@ -39,6 +39,10 @@ RECOMMENDED_BYTES = 512 * MIB
 RECOMMENDED_WEB_BYTES = 256 * MIB
 
 MEASURE_INTERVAL_S = 0.05
+# A fast network delivers a tenth of a small budget within the usual interval. After the process has
+# grown by this much, the next measurement therefore follows sooner.
+FAST_GROWTH_BYTES = 2 * MIB
+GROWING_INTERVAL_S = 0.01
 # Freed memory is returned once the process occupies this fraction of its budget: whenever it has
 # grown by TRIM_GROWTH_RATIO of the budget, and otherwise at an interval.
 TRIM_RATIO = 0.4
@@ -136,10 +140,12 @@ def _start_monitor(
     # The commands import this module, and they work without the Prometheus client.
     from mailraft.common.process_tasks import start_task
 
-    async def measure() -> None:
+    async def measure() -> bool:
+        previous_bytes = budget.resident_bytes
         resident_pages = int(os.pread(descriptor, 256, 0).split()[1])
         budget.update(resident_pages * mmap.PAGESIZE)
         reclaimer.reclaim(budget, time.monotonic())
+        return budget.resident_bytes - previous_bytes >= FAST_GROWTH_BYTES
 
     task = BackgroundTask(
         "memory",
@@ -147,6 +153,7 @@ def _start_monitor(
         interval_s=MEASURE_INTERVAL_S,
         on_failure=OnFailure.RETRY,
         first_delay_s=0,
+        busy_interval_s=GROWING_INTERVAL_S,
         retry_s=1.0,
     )
     return start_task(task)
