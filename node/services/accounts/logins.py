@@ -162,12 +162,23 @@ class PasswordCheckHandler:
             if self._success_cache.has(stored, password, call.node.now_s()):
                 return cached
         size_bytes = max(map(passwords.estimate_memory_bytes, hashes.values()))
+
+        def remember(name: str | None) -> None:
+            if name is not None:
+                self._success_cache.add(hashes[name], password)
+
+        # In a long queue, checks start just before their callers give up. The retry of such a call
+        # must find the result, or no login would ever succeed.
         name = await self._compute(
-            request.account_id, _find_match, hashes, password, size_bytes=size_bytes
+            request.account_id,
+            _find_match,
+            hashes,
+            password,
+            size_bytes=size_bytes,
+            on_result=remember,
         )
         if name is None:
             raise errors.LoginFailedError
-        self._success_cache.add(hashes[name], password)
         return name
 
     async def _rehash(
@@ -197,11 +208,18 @@ class PasswordCheckHandler:
         function: Callable[..., _T],
         *arguments: object,
         size_bytes: int = _HASH_BYTES,
+        on_result: Callable[[_T], None] | None = None,
     ) -> _T:
         """Run a password hash function in a worker thread, one call at a time and by turns.
 
+        `on_result` is called even if the call is cancelled while the function runs.
         Raises OverloadedError if too many calls are already waiting, or if memory is short.
         """
+
+        def report(hashing: asyncio.Future[_T]) -> None:
+            if on_result and not hashing.cancelled() and hashing.exception() is None:
+                on_result(hashing.result())
+
         if not self._waiting.may_take(account_id, CHECKS_WAITING_MAX):
             raise errors.OverloadedError(
                 f"{self._waiting.total} password checks are already queued; retry later"
@@ -215,6 +233,7 @@ class PasswordCheckHandler:
                 # The thread continues if the call is cancelled, so it keeps its turn and memory.
                 held = resources.pop_all()
                 hashing.add_done_callback(lambda _: held.close())
+                hashing.add_done_callback(report)
             return await asyncio.shield(hashing)
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -12,6 +13,7 @@ from imap_gateway import run_single_node
 from mailraft.client import AsyncClient, Consistency, ObjectType, errors
 from mailraft.node.services.accounts import logins
 from mailraft.passwords import hashes as passwords
+from mailraft.v1 import login_pb2
 from three_nodes import ThreeNodes, run_three_nodes, wait_until
 
 # These hashes of the password "geheim" were generated with `doveadm pw`.
@@ -151,6 +153,30 @@ async def test_guesses_for_one_account_do_not_delay_another(
     checks = (handler._compute(each, checked.append, each) for each in ["alice"] * 20 + ["bob"])
     await asyncio.gather(*checks, return_exceptions=True)
     assert checked == ["alice", "alice", "bob", "alice", "alice", "alice"]
+
+
+async def test_a_retry_uses_the_result_of_an_expired_check(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """Otherwise a queue that is longer than the deadline would let no login succeed."""
+    handler = logins.PasswordCheckHandler()
+    call = SimpleNamespace(node=SimpleNamespace(now_s=lambda: 1.0))
+    request = login_pb2.CheckPasswordRequest(account_id="alice", password="right")
+    checked: list[str] = []
+
+    def find_match(_hashes: object, password: str) -> str:
+        checked.append(password)
+        return "phone"
+
+    monkeypatch.setattr(logins, "_find_match", find_match)
+    hashes = {"phone": HASHES["bcrypt"]}
+    expiring = asyncio.create_task(handler._verify(request, hashes, call))
+    await asyncio.sleep(0)
+    expiring.cancel()
+    await handler._compute("bob", str)
+    assert expiring.cancelled()
+    assert await handler._verify(request, hashes, call) == "phone"
+    assert checked == ["right"]
 
 
 @pytest.mark.slow
