@@ -441,9 +441,9 @@ class FairQueue:
         caller = seat.caller
         backlog = caller.find_backlog(seat.bulkhead)
         is_overloaded = now_s < backlog.overloaded_until_s
-        if is_overloaded or backlog.last_wait_s > STANDING_WAIT_FRACTION * seat.budget_s:
+        is_lasting = is_overloaded or backlog.trend.is_growing(backlog.count)
+        if is_lasting or backlog.last_wait_s > STANDING_WAIT_FRACTION * seat.budget_s:
             wait_s = backlog.estimate_wait_s(seat.account, now_s)
-            is_lasting = is_overloaded or backlog.trend.is_growing(backlog.count)
             fraction = OVERLOADED_WAIT_FRACTION if is_lasting else WAIT_FRACTION
             if wait_s > fraction * seat.budget_s:
                 raise self._refuse(seat, backlog, wait_s)
@@ -488,6 +488,7 @@ class FairQueue:
         if not waiting:
             del backlog.by_account[seat.account]
         if not backlog.count:
+            backlog.trend = QueueTrend()
             del caller.turns[seat.bulkhead]
         if not caller.turns:
             del self._turns[caller]

@@ -332,6 +332,23 @@ async def test_only_the_work_of_an_overloaded_caller_is_refused_unread(server, m
     assert server.interceptor.refuse_unread(READ, Context("service/other")) is None
 
 
+async def test_calls_that_pile_up_unread_are_refused_before_any_has_expired(server, monkeypatch):
+    """These calls never reach the queue for seats, so only their reads can reveal the overload."""
+    clock = SimpleNamespace(now_s=0.0)
+    monkeypatch.setattr(admission, "time", SimpleNamespace(monotonic=lambda: clock.now_s))
+    monkeypatch.setattr(receiving, "SLOW_S", 3_600)
+    monkeypatch.setattr(fair_queue, "UNREAD_OVERLOADED_S", 3_600)
+    server.released.set()
+    unread = []
+    while not server.interceptor.refuse_unread(READ, Context()) and clock.now_s < 30:
+        clock.now_s += 0.2
+        for context in (Context(), Context()):
+            unread.append(context)
+            await server.call(context, is_sent=False)
+        await unread.pop(0).send(blob_pb2.GetBlobRequest())
+    assert clock.now_s < 30
+
+
 async def test_a_call_that_has_waited_releases_its_memory(server):
     """The pool for waiting calls would otherwise fill up, and then refuse all of them."""
     used_bytes = call_memory.QUEUED.used_bytes

@@ -122,6 +122,36 @@ def test_an_overload_is_noticed_before_a_call_has_waited_in_vain(factor):
     assert {took_s for _, took_s, _ in refused[: fair_queue.MISSES_MIN]} == {0}
 
 
+def test_a_growing_queue_is_refused_long_before_its_calls_are_late():
+    """The calls that it has accepted until then keep a reserve for their service."""
+    server = simulate(lambda s: s.offer(2 * CAPACITY, "one", ACCOUNTS, 2), 6)
+    outcomes = server.count(("one", "user0"), 1.0, 1.25)
+    assert outcomes["refused"] > 50
+    assert set(server.count(("one", "user0"), 0, 0.7)) == {"ok"}
+
+
+@pytest.mark.parametrize(
+    ("unread_at", "is_overloaded"),
+    [
+        pytest.param(lambda time_s: 400 * time_s, True, id="twice the capacity"),
+        pytest.param(lambda time_s: 600 - 400 * time_s, False, id="a burst"),
+        pytest.param(lambda _: 600, False, id="a fixed number of threads"),
+    ],
+)
+def test_only_a_growing_queue_of_unread_calls_is_an_overload(unread_at, is_overloaded):
+    """The server reads 400 calls per second, which may each take 2 s."""
+    now_s = 0.0
+    queue = FairQueue(now=lambda: now_s)
+    for step in range(1, 100):
+        now_s = step / 100
+        wait_s = now_s if unread_at(0) else now_s / 2
+        ahead = round(400 * wait_s)
+        unread = round(unread_at(now_s))
+        queue.record_read_wait("one", wait_s, 2, unread_before=ahead, unread=unread)
+    assert queue.is_overloaded("one") is is_overloaded
+    assert not queue.is_overloaded("other")
+
+
 @pytest.mark.parametrize("factor", [2, 4])
 def test_overload_is_refused_at_once_and_leaves_the_capacity(factor):
     """No call expires in service, and most refused calls have not waited at all."""
