@@ -11,14 +11,13 @@ from __future__ import annotations
 import asyncio
 import math
 import time
-from collections import deque
+from collections import OrderedDict, deque
 from collections.abc import Awaitable, Generator, Iterator, Sequence
 from typing import TYPE_CHECKING, TypeVar
 
 from mailraft.node.common.interfaces import LiveView, View
 from mailraft.wire import errors
 from mailraft.wire.fairness.account_shares import current_account
-from mailraft.wire.fairness.slots import FairSlots
 
 if TYPE_CHECKING:
     from mailraft.node.services.base import HandlerCall
@@ -30,6 +29,11 @@ READ_SLICE_S = 0.01
 READ_SHARE = 0.5
 # Long reads may exceed their share by this much before they wait, because most searches are short.
 READ_BURST_S = 0.005
+# The first slice of a read may exceed it by this much, so that it need not wait for longer reads.
+FIRST_SLICE_BURST_S = 0.03
+# The slices that start in one iteration of a saturated event loop are expected to take this long.
+READ_BATCH_MAX_S = 0.05
+_TYPICAL_SLICE_MIN_S = 0.0005
 
 # A call yields after running for this long. A single delivery needs about twenty loop iterations,
 # and may wait for another call's slice in each of them.
@@ -112,30 +116,32 @@ class ReadScheduler:
 
     def __init__(self) -> None:
         self._until_s = math.inf  # The end of the current slice.
-        self._share_repaid_s = (
-            0.0  # The time at which other work will have had its share of the loop.
-        )
-        self._queue = FairSlots(1, 1)
+        self._share_repaid_s = 0.0  # Other work has had its share of the loop at this time.
+        self._typical_slice_s = READ_SLICE_S  # This is a moving average.
+        self._turns: OrderedDict[str, deque[asyncio.Future[None]]] = OrderedDict()
 
     def is_slice_expired(self) -> bool:
         """Return whether a long read has used up its time slice and must yield to other calls."""
         return time.monotonic() >= self._until_s
 
-    async def wait_for_slice(self, call: HandlerCall) -> None:
+    async def wait_for_slice(self, call: HandlerCall, *, is_first: bool = True) -> None:
         """Wait until a long read may start its next time slice. The accounts take turns.
 
         Raises DeadlineExceededError if the call's deadline passes first.
         """
         account_id = current_account.get()
-        if self._compute_delay_s() <= 0 and self._queue.try_acquire(account_id):
-            self._queue.release(account_id)  # No other read is waiting.
+        debt_s = self._share_repaid_s - time.monotonic()
+        if debt_s <= READ_BURST_S and not self._turns:
             return
+        if debt_s <= FIRST_SLICE_BURST_S and is_first and account_id not in self._turns:
+            return
+        if not self._turns:
+            self._schedule_batch()
+        granted: asyncio.Future[None] = asyncio.Future()
+        self._turns.setdefault(account_id, deque()).append(granted)
         try:
-            async with (
-                asyncio.timeout(call.deadline_s - call.node.now_s()),
-                self._queue.hold(account_id),
-            ):
-                await asyncio.sleep(self._compute_delay_s())  # A negative delay does not wait.
+            async with asyncio.timeout(call.deadline_s - call.node.now_s()):
+                await granted
         except TimeoutError:
             raise errors.DeadlineExceededError(
                 "the read could not be completed before the call's deadline"
@@ -164,9 +170,37 @@ class ReadScheduler:
             finally:
                 elapsed_s = time.monotonic() - start_s
                 self._share_repaid_s = max(self._share_repaid_s, start_s) + elapsed_s / READ_SHARE
+                self._typical_slice_s += (elapsed_s - self._typical_slice_s) / 8
             view.pin()
             await (asyncio.sleep(0) if awaited is None else awaited)
-            await self.wait_for_slice(call)
+            await self.wait_for_slice(call, is_first=False)
 
-    def _compute_delay_s(self) -> float:
-        return self._share_repaid_s - READ_BURST_S - time.monotonic()
+    def _schedule_batch(self) -> None:
+        delay_s = self._share_repaid_s - READ_BURST_S - time.monotonic()
+        asyncio.get_running_loop().call_later(max(delay_s, 0.0), self._start_batch)
+
+    def _start_batch(self) -> None:
+        """Resume waiting reads for one slice, and for the time that other work has taken extra.
+
+        An iteration of a saturated loop takes tens of milliseconds. With one read in each, the
+        reads would get a small part of their share.
+        """
+        unused_s = max(time.monotonic() - self._share_repaid_s, 0.0)
+        remaining_s = min(READ_SLICE_S + unused_s, READ_BATCH_MAX_S)
+        slice_s = max(self._typical_slice_s, _TYPICAL_SLICE_MIN_S)
+        count = max(int(remaining_s / slice_s), 1)
+        while count and self._turns:
+            granted = self._take_turn()
+            if not granted.cancelled():
+                granted.set_result(None)
+                count -= 1
+        if self._turns:
+            # The resumed reads run first, so that the next delay includes their time.
+            asyncio.get_running_loop().call_soon(self._schedule_batch)
+
+    def _take_turn(self) -> asyncio.Future[None]:
+        account_id, waiting = self._turns.popitem(last=False)
+        granted = waiting.popleft()
+        if waiting:
+            self._turns[account_id] = waiting
+        return granted

@@ -21,6 +21,10 @@ class _VirtualLoop(asyncio.SelectorEventLoop):
     def time(self):
         return self._clock.now_s
 
+    def advance(self, duration_s):
+        """Simulate work that blocks the loop."""
+        self._clock.now_s += duration_s
+
 
 def run_in_virtual_time(coroutine):
     """Run a coroutine that uses no sockets or threads, and return its result."""

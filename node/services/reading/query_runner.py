@@ -163,7 +163,7 @@ class QueryRunner:
                         if call.node.now_s() >= until_s:
                             raise ListIncompleteError
                         await asyncio.sleep(0)
-                        await self._scheduler.wait_for_slice(call)
+                        await self._scheduler.wait_for_slice(call, is_first=False)
         except (TimeoutError, errors.DeadlineExceededError):
             # A turn can outlast the reserve. Without progress, the caller would continue forever.
             if has_progressed and math.isfinite(until_s):

@@ -21,7 +21,7 @@ class HeldSearch:
     def __init__(self) -> None:
         self.started, self.released, self.cancelled = (asyncio.Event() for _ in range(3))
 
-    async def hold(self, *_: object) -> None:
+    async def hold(self, *_: object, **__: object) -> None:
         self.started.set()
         try:
             await self.released.wait()

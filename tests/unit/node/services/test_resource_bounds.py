@@ -127,13 +127,13 @@ async def test_messages_expunged_while_a_search_pauses(monkeypatch: pytest.Monke
             [*names, None],
         )
 
-        async def turn(self: time_slicing.ReadScheduler, call: object) -> None:
+        async def turn(self: time_slicing.ReadScheduler, call: object, **options) -> None:
             if to_expunge and (message := to_expunge.pop()):
                 expunge = message_service_pb2.ExpungeMessagesRequest(account_id=ALICE)
                 expunge.request_id = request_id()
                 expunge.messages.ids.ids.append(message)
                 await calls.messages.ExpungeMessages(expunge)
-            await real(self, call)  # type: ignore[arg-type]
+            await real(self, call, **options)
 
         monkeypatch.setattr(time_slicing.ReadScheduler, "wait_for_slice", turn)
         with patch.object(time_slicing, "READ_SLICE_S", 0.0):
