@@ -182,7 +182,7 @@ build/jmap-jam/.installed: $(addprefix tests/compat/examples/jmap_jam/,package.j
 	@touch $@
 
 .PHONY: examples
-examples: $(VENV) ## run the Node examples, the webhook example, a JMAP client and the code in docs/api.md (needs npm, Postfix and root)
+examples: $(VENV) ## run the Node examples, the Python examples, a JMAP client and the code in docs/api.md (needs npm, Postfix and root)
 	@if command -v npm >/dev/null; then $(MAKE) --silent build/node-example/.installed build/postal-mime/.installed build/jmap-jam/.installed; fi
 	@$(PYTEST) tests/compat/examples -k "not test_go"
 

@@ -13,6 +13,7 @@ from typing import Final, TypeVar
 
 import grpc
 
+from mailraft.cluster.loadtest.leaders import LeaderAddresses
 from mailraft.v1 import (
     account_pb2_grpc,
     blob_pb2_grpc,
@@ -73,20 +74,30 @@ class StubConnection:
         channels = [open_channel(each, target.credentials) for each in target.addresses]
         self._servers = [ServiceStubs(each) for each in channels]
         self.stubs = self._servers[0]
+        self._credentials = target.credentials
+        self._leaders = LeaderAddresses()
+        self._nodes: dict[str, ServiceStubs] = {}
 
     async def close(self) -> None:
-        for each in self._servers:
+        for each in (*self._servers, *self._nodes.values()):
             await each.channel.close(None)
 
     async def call(
-        self, attempt: Callable[[ServiceStubs], Awaitable[_T]], limits: RetryLimits | None = None
+        self,
+        attempt: Callable[[ServiceStubs], Awaitable[_T]],
+        limits: RetryLimits | None = None,
+        *,
+        leader_of: str = "",
     ) -> _T:
-        """Repeat `attempt` after temporary errors. It must send the same request ID each time."""
+        """Repeat `attempt` after temporary errors. It must send the same request ID each time.
+
+        The first attempt goes to the leader of the account `leader_of`, if one is given.
+        """
         limits = limits or RetryLimits(MAINTENANCE_TIMEOUT_S)
         end_s = time.monotonic() + limits.duration_s
         backoff_s = _FIRST_DELAY_S
+        stubs = await self._find_leader(leader_of) if leader_of else self.stubs
         while True:
-            stubs = self.stubs
             try:
                 return await attempt(stubs)
             except errors.MailraftError as raised:
@@ -103,6 +114,15 @@ class StubConnection:
                 limits.reasons[get_reason(error)] += 1
             await asyncio.sleep(delay_s)
             backoff_s = min(2 * backoff_s, _DELAY_MAX_S)
+            stubs = self.stubs
+
+    async def _find_leader(self, account_id: str) -> ServiceStubs:
+        address = await self._leaders.find(account_id, self.stubs.cluster)
+        if not address:
+            return self.stubs
+        if address not in self._nodes:
+            self._nodes[address] = ServiceStubs(open_channel(address, self._credentials))
+        return self._nodes[address]
 
     async def read_cluster_id(self) -> str:
         request = cluster_pb2.GetCapabilitiesRequest()

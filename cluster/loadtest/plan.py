@@ -38,6 +38,7 @@ class LoadPlan:
     read_level: str = ""
     write_level: str = ""
     keeps_accounts: bool = False
+    calls_leaders: bool = False
 
     def list_account_ids(self, process_index: int) -> list[str]:
         """Return the IDs of the accounts that one process creates and uses."""

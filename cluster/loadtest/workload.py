@@ -7,7 +7,7 @@ import secrets
 from collections import Counter, deque
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, TypeVar
 
 from mailraft.client.ids import request_ids
 from mailraft.cluster.loadtest.accounts import LoadAccount
@@ -26,6 +26,7 @@ from mailraft.v1 import (
 )
 from mailraft.wire import errors
 
+_T = TypeVar("_T")
 _LIST_ROWS: Final = 50
 _SEARCH_ROWS: Final = 20
 _KNOWN_MESSAGES_MAX: Final = 4096
@@ -87,7 +88,7 @@ class MailWorkload:
             query=_INBOX_THREADS,
             limit=_LIST_ROWS,
         )
-        page = await self.connection.call(partial(self._query, request), self.limits)
+        page = await self._call_for(account, partial(self._query, request))
         self._check_level(page.served)
         if page.rows:
             row = random.choice(page.rows)
@@ -102,7 +103,7 @@ class MailWorkload:
         if self.plan.read_level:
             # At a weak level, a replica might not have the message yet.
             request.read_options.min_state = state
-        return len(await self.connection.call(partial(self._fetch, request), self.limits))
+        return len(await self._call_for(account, partial(self._fetch, request)))
 
     async def search(self) -> int:
         account = random.choice(self.accounts)
@@ -112,7 +113,7 @@ class MailWorkload:
             filter=random.choice(self.search_filters),
             page_size=_SEARCH_ROWS,
         )
-        await self.connection.call(partial(self._search, request), self.limits)
+        await self._call_for(account, partial(self._search, request))
         return 0
 
     async def flag(self) -> int:
@@ -124,7 +125,7 @@ class MailWorkload:
             add=[random.choice(("$seen", "$flagged"))],
         )
         request.messages.ids.ids.append(message_id)
-        state = await self.connection.call(partial(self._modify, request), self.limits)
+        state = await self._call_for(account, partial(self._modify, request))
         account.observe_write(state)
         return 0
 
@@ -142,7 +143,7 @@ class MailWorkload:
         delivery = request.deliveries.add(request_id=request_ids.next())
         delivery.content.raw = raw
         delivery.recipients.add(account_id=account.id, incarnation=account.incarnation)
-        message_id, state = await self.connection.call(partial(self._deliver, request), self.limits)
+        message_id, state = await self._call_for(account, partial(self._deliver, request))
         account.inbox.acknowledge(number)
         account.observe_write(state)
         if message_id:  # A response at the level ACCEPTED has no ID.
@@ -170,6 +171,12 @@ class MailWorkload:
         sender.observe_write(response.state)
         recipient.inbox.acknowledge(inbox_number)
         return len(raw)
+
+    async def _call_for(
+        self, account: LoadAccount, attempt: Callable[[ServiceStubs], Awaitable[_T]]
+    ) -> _T:
+        leader_of = account.id if self.plan.calls_leaders else ""
+        return await self.connection.call(attempt, self.limits, leader_of=leader_of)
 
     # Each of the following methods makes one attempt. ClientWorkload overrides them.
 

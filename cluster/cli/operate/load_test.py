@@ -122,6 +122,12 @@ def load_test(
     ] = _DEFAULTS.retry_time_s,
     read_consistency: Annotated[str, _level("reads", plans.READ_LEVELS)] = "",
     write_consistency: Annotated[str, _level("writes", plans.WRITE_LEVELS)] = "",
+    to_leaders: Annotated[
+        bool,
+        typer.Option(
+            "--to-leaders", help="Call each account's leader directly, instead of --server."
+        ),
+    ] = False,
     report: Annotated[
         Path | None,
         typer.Option(
@@ -219,6 +225,7 @@ def load_test(
             read_level=read_consistency,
             write_level=write_consistency,
             keeps_accounts=keep_accounts,
+            calls_leaders=to_leaders,
         )
         target = find_target()
         if dry_run:

@@ -171,6 +171,29 @@ async def test_each_read_level_is_served(target, level):
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("calls_leaders", [False, True])
+async def test_requests_can_go_straight_to_the_leader(tmp_path, calls_leaders):
+    """Only the first attempt goes there, so that a node that cannot be reached fails no request."""
+    async with run_api_site(tmp_path, gateways=0) as site:
+        target = LoadTarget([site.addresses["router"]], Credentials(site.certs, "admin"))
+        async with prepare(target, mix={"read": 1}, calls_leaders=calls_leaders) as workload:
+            used = []
+            fetch = workload._fetch
+
+            async def fail_once(request, stubs):
+                used.append(stubs)
+                if len(used) == 1:
+                    raise errors.UnavailableError
+                return await fetch(request, stubs)
+
+            workload._fetch = fail_once
+            assert await workload.read()
+            router = workload.connection.stubs
+            first = workload.connection._nodes[site.addresses["node"]] if calls_leaders else router
+            assert used == [first, router]
+
+
+@pytest.mark.slow
 async def test_a_missing_gateway_is_an_error(tmp_path):
     """The error says how to leave out the requests that need one."""
     async with run_api_site(tmp_path, gateways=0) as site:
