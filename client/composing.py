@@ -28,6 +28,7 @@ class SendingState(enum.IntEnum):
     FAILED = submission_pb2.RECIPIENT_STATE_FAILED
     CANCELLED = submission_pb2.RECIPIENT_STATE_CANCELLED
     UNKNOWN = submission_pb2.RECIPIENT_STATE_UNKNOWN
+    EXPIRED = submission_pb2.RECIPIENT_STATE_EXPIRED
 
 
 class ComposeArgs(WriteArgs, total=False):

@@ -44,6 +44,12 @@ def get_required_level(request: Message) -> int:
             | pb.UpdateSuppressionListRequest()
         ):
             return feature_levels.SENDING_OPTIONS
+        case SendMessageRequest() if request.expire_time_ms or request.skip_sent_copy:
+            return feature_levels.SENDING_OPTIONS
+        case SendMessageRequest() if request.labels:
+            return feature_levels.SUBMISSION_EVENTS
+        case pb.CancelSubmissionRequest(include_deferred=True):
+            return feature_levels.SENDING_OPTIONS
         case _:
             return feature_levels.GATEWAY_CALLS
 

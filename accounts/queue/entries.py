@@ -112,8 +112,17 @@ def holds_only_copy(entry: QueueEntry) -> bool:
 
 def get_send_time_ms(entry: QueueEntry) -> int:
     """Return the time for which a submission is scheduled, or 0 for any other entry."""
+    return _get_time_ms(entry, "send_at_ms")
+
+
+def get_expire_time_ms(entry: QueueEntry) -> int:
+    """Return the time at which a submission expires unsent, or 0 if it has no such time."""
+    return _get_time_ms(entry, "expire_at_ms")
+
+
+def _get_time_ms(entry: QueueEntry, attribute: str) -> int:
     try:
-        return int(str(entry.attributes.get("send_at_ms", 0)))
+        return int(str(entry.attributes.get(attribute, 0)))
     except ValueError:
         return 0
 

@@ -179,6 +179,8 @@ class Submitter:
             message_id=message.message_id,
             created_ms=now_ms(),
             send_at_ms=request.send_time_ms,
+            expire_at_ms=request.expire_time_ms,
+            skips_copy=request.skip_sent_copy,
             delegate_id=delegate.account_id,
             delegate_incarnation=delegate.incarnation,
             labels=dict(request.labels),
@@ -194,7 +196,19 @@ class Submitter:
             record = await refuse_remote_recipients(self._client, self._resolver, record)
         record = await suppressions.refuse_recipients(access.store, access.account, record)
         if email is not None:
-            return await self._queue_without_copy(access, request, record, message, email)
+            record = replace(
+                record,
+                identity_id=email.identity_id,
+                email_id=email.email_id,
+                email_incarnation=access.account.incarnation,
+            )
+            return await self._queue_without_copy(access, request, record, message)
+        if record.skips_copy:
+            queued = await self._queue_without_copy(access, request, record, message)
+            if request.fields.HasField("original"):
+                await mark_original(access, request.request_id, "", request.fields)
+                queued.state = access.latest_state
+            return queued
         response = await self._store(access, request, record, message)
         copy = response.messages[0]
         if message.has_parent or request.fields.HasField("original"):
@@ -283,14 +297,7 @@ class Submitter:
         request: pb.SendMessageRequest,
         record: SubmissionRecord,
         message: PreparedMessage,
-        email: SubmittedEmail,
     ) -> pb.SendMessageResponse:
-        record = replace(
-            record,
-            identity_id=email.identity_id,
-            email_id=email.email_id,
-            email_incarnation=access.account.incarnation,
-        )
         options = await access.build_write_options(request.write_options)
 
         async def write(changes: Sequence[DocumentChange]) -> pb.SendMessageResponse:
@@ -373,8 +380,14 @@ def _check_request(request: pb.SendMessageRequest) -> None:
         problems[source] = "must not be empty"
     if request.draft_id and request.replace_draft_id:
         problems["replace_draft_id"] = "cannot be combined with draft_id"
-    if request.send_time_ms and request.send_time_ms < _YEAR_2000_MS:
-        problems["send_time_ms"] = "must be 0 or a time in milliseconds since 1970, not in seconds"
+    if request.skip_sent_copy and (request.draft_id or request.replace_draft_id):
+        problems["skip_sent_copy"] = "cannot be combined with draft_id or replace_draft_id"
+    if 0 < request.expire_time_ms <= request.send_time_ms:
+        problems["expire_time_ms"] = "must be after send_time_ms"
+    for field in ("send_time_ms", "expire_time_ms"):
+        time_ms = getattr(request, field)
+        if time_ms and time_ms < _YEAR_2000_MS:
+            problems[field] = "must be 0 or a time in milliseconds since 1970, not in seconds"
     if request.send_time_ms > now_ms() + SCHEDULE_MAX_DAYS * DAY_MS:
         problems["send_time_ms"] = f"must be at most {SCHEDULE_MAX_DAYS} days ahead"
     if problems:

@@ -1,4 +1,4 @@
-"""Cancels a submission whose transmission has not been attempted.
+"""Cancels a submission that no gateway is transmitting.
 
 The queue entry is deleted on the condition of its etag, which a claim changes. Either the
 cancellation or the claim therefore fails.
@@ -35,16 +35,17 @@ async def cancel_submission(
     if not await access.has_send_as():
         raise errors.RightsMissingError("the principal lacks send_as in this account")
     options = await access.build_write_options(request.write_options)
-    attempt = partial(_cancel, access, request.submission_id, options)
+    attempt = partial(_cancel, access, request, options)
     return await retry_on_conflict("the submission", attempt)
 
 
 async def _cancel(
-    access: AccountAccess, submission_id: str, options: common_pb2.WriteOptions
+    access: AccountAccess, request: pb.CancelSubmissionRequest, options: common_pb2.WriteOptions
 ) -> pb.CancelSubmissionResponse:
-    record, ref, document = await status.read_visible(access, submission_id)
+    record, ref, document = await status.read_visible(access, request.submission_id)
     states = {each.state for each in record.recipients} - {RecipientState.FAILED}
-    if states == {RecipientState.CANCELLED}:
+    is_partly_cancelled = request.include_deferred and RecipientState.CANCELLED in states
+    if states == {RecipientState.CANCELLED} or is_partly_cancelled:
         return pb.CancelSubmissionResponse(
             state=access.state,
             served=access.describe_repetition(options),
@@ -54,8 +55,11 @@ async def _cancel(
         raise errors.SubmissionStartedError("the submission is no longer in the queue")
     entry = QueueEntry.decode(document.content)
     # Even an attempt that has failed or expired may have transmitted the mail.
-    if entry.attempts or states != {RecipientState.QUEUED}:
+    is_attempted = bool(entry.attempts) or states != {RecipientState.QUEUED}
+    if is_attempted and not (request.include_deferred and record.is_pending):
         raise errors.SubmissionStartedError
+    if entry.claim:  # The holder of an expired claim may still be transmitting as well.
+        raise errors.SubmissionStartedError("an attempt to transmit the mail is in progress")
     cancelled = record.finish(RecipientState.CANCELLED)
     put = events.build_status_put(cancelled, record)
     write = document_pb2.WriteDocumentsRequest(
@@ -64,7 +68,10 @@ async def _cancel(
         write_options=options,
         changes=build_changes([put, *build_removal(ref, entry.chunks, document.etag)]),
     )
-    response = await _write_with_draft(access, cancelled, write)
+    if is_attempted or record.skips_copy:
+        response = await call_store(access.store, write)
+    else:
+        response = await _write_with_draft(access, cancelled, write)
     submission = await status.describe(access, cancelled)
     return pb.CancelSubmissionResponse(
         state=response.state, served=response.served, submission=submission

@@ -47,6 +47,8 @@ async def prepare_entry(
     }
     if record.send_at_ms:
         attributes["send_at_ms"] = str(record.send_at_ms)
+    if record.expire_at_ms:
+        attributes["expire_at_ms"] = str(record.expire_at_ms)
     due_ms = record.release_ms  # The lifetime in the queue starts then.
     entry = QueueEntry(due_ms, entries.generate_id(), attributes, len(payload), len(changes))
     return [*changes, PutDocument(ref.name, entry.encode(), due_time_ms=due_ms)]

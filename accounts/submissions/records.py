@@ -29,7 +29,7 @@ _DETAIL_MAX_BYTES: Final = 400  # The record of 1,000 recipients must fit into o
 _STATUS_CODE_MAX_CHARS: Final = 9
 _TIME_MAX_MS: Final = 2**48 - 1
 # A record omits these members unless they are set.
-_RARE_MEMBERS: Final = ("complaint_ms", "is_suppressed", "labels")
+_RARE_MEMBERS: Final = ("complaint_ms", "expire_at_ms", "is_suppressed", "labels", "skips_copy")
 _SUBMISSION_ID: Final = re.compile(r"[0-9a-f]{36}")
 
 
@@ -43,11 +43,17 @@ class RecipientState(enum.StrEnum):
     FAILED = enum.auto()
     CANCELLED = enum.auto()
     UNKNOWN = enum.auto()
+    EXPIRED = enum.auto()
 
     @property
     def is_pending(self) -> bool:
         """Whether the queue still has to send the mail."""
         return self in (RecipientState.QUEUED, RecipientState.DEFERRED)
+
+    @property
+    def is_failure(self) -> bool:
+        """Whether the mail has been given up without the sender's doing."""
+        return self in (RecipientState.FAILED, RecipientState.EXPIRED)
 
 
 @dataclass(frozen=True, slots=True)
@@ -83,6 +89,8 @@ class SubmissionRecord:
     message_id: str = ""  # This is the Message-ID field, with its angle brackets.
     created_ms: int = 0
     send_at_ms: int = 0  # This is 0 unless the mail was scheduled.
+    expire_at_ms: int = 0  # Unless this is 0, the mail is not transmitted from then on.
+    skips_copy: bool = False  # Neither the mail nor its reports are stored in a mailbox.
     # These values are set if a principal other than the owner has submitted the mail.
     delegate_id: str = ""
     delegate_incarnation: str = ""

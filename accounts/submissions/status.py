@@ -82,6 +82,8 @@ def format_record(record: SubmissionRecord) -> pb.Submission:
         delegate_account_id=record.delegate_id,
         complaint_time_ms=record.complaint_ms,
         labels=record.labels,
+        expire_time_ms=record.expire_at_ms,
+        skip_sent_copy=record.skips_copy,
     )
     submission.recipients.extend(format_recipient(each, record) for each in record.recipients)
     return submission
@@ -104,6 +106,8 @@ def format_recipient(recipient: RecipientRecord, record: SubmissionRecord) -> pb
 async def describe(access: AccountAccess, record: SubmissionRecord) -> pb.Submission:
     """Return a submission with the current IDs of its Sent copy, if the principal may read that."""
     submission = format_record(record)
+    if record.skips_copy:
+        return submission
     roles = [MailboxRole.SENT]
     if record.has_state(RecipientState.CANCELLED):
         roles.insert(0, MailboxRole.DRAFTS)

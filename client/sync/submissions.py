@@ -14,7 +14,7 @@ from mailraft.client.composing import ComposeArgs, build_fields, choose_deadline
 from mailraft.client.options import ReadArgs, WriteArgs
 from mailraft.client.sync.base import ClientBase
 from mailraft.v1 import submission_pb2 as pb
-from mailraft.wire import feature_levels
+from mailraft.wire import errors, feature_levels
 
 
 class SubmissionCalls(ClientBase):
@@ -30,6 +30,8 @@ class SubmissionCalls(ClientBase):
         mail_from: str = "",
         rcpt_to: Sequence[str] = (),
         send_at: datetime | None = None,
+        expire_at: datetime | None = None,
+        skip_sent_copy: bool = False,
         labels: Mapping[str, str] | None = None,
         **args: Unpack[ComposeArgs],
     ) -> pb.Submission:
@@ -39,6 +41,8 @@ class SubmissionCalls(ClientBase):
         `subject` and `text`. `mail_from` and `rcpt_to` override the envelope that the header
         implies. `send_at` schedules the message, and is taken as local time if it is naive.
         `labels` are the caller's own data, which the submission and its events in the feed return.
+        From `expire_at` on, the message is no longer transmitted. With `skip_sent_copy`, neither
+        the message nor its bounces are stored in a mailbox.
 
         Raises SenderNotAllowedError, RateLimitedError, RelayNotConfiguredError, OverQuotaError or
         RecipientSuppressedError.
@@ -52,11 +56,16 @@ class SubmissionCalls(ClientBase):
             mail_from=mail_from,
             rcpt_to=calls.require_list(rcpt_to, "rcpt_to"),
             send_time_ms=calls.to_time_ms(send_at),
+            expire_time_ms=calls.to_time_ms(expire_at),
+            skip_sent_copy=skip_sent_copy,
             replace_draft_id=args.get("replace_draft_id", ""),
             labels=labels,
         )
         if labels:
             self._require_feature_level(feature_levels.SUBMISSION_EVENTS, args)
+        has_options = bool(request.expire_time_ms) or skip_sent_copy
+        if has_options:
+            self._require_feature_level(feature_levels.SENDING_OPTIONS, args)
         if raw is not None:
             request.raw = raw
         elif blob_id is not None:
@@ -65,6 +74,13 @@ class SubmissionCalls(ClientBase):
             request.draft_id = draft_id
         args.setdefault("deadline_s", choose_deadline_s(request, self._settings.deadline_s))
         response: pb.SendMessageResponse = self._write(request, args)
+        submission = response.submission
+        if has_options and not (submission.expire_time_ms or submission.skip_sent_copy):
+            # Only a server of 0.7.0 passes such a request to a gateway of that release.
+            raise errors.FeatureNotEnabledError(
+                f"an older gateway has queued the submission {submission.id}, but has ignored "
+                "expire_at and skip_sent_copy; upgrade all routers and gateways"
+            )
         return calls.require_level_met(response.served, response.submission)
 
     def save_draft(self, account_id: str, **args: Unpack[ComposeArgs]) -> str:
@@ -130,13 +146,21 @@ class SubmissionCalls(ClientBase):
                 return
 
     def cancel_submission(
-        self, account_id: str, submission_id: str, **args: Unpack[WriteArgs]
+        self,
+        account_id: str,
+        submission_id: str,
+        *,
+        include_deferred: bool = False,
+        **args: Unpack[WriteArgs],
     ) -> pb.Submission:
         """Cancel a submission, whose `message_id` then names a draft instead of the Sent copy.
 
-        Raises SubmissionStartedError once its transmission has been attempted.
+        Raises SubmissionStartedError once its transmission has been attempted. `include_deferred`
+        also cancels the recipients that wait for a further attempt, and then keeps the Sent copy.
         """
-        request = pb.CancelSubmissionRequest(account_id=account_id, submission_id=submission_id)
+        request = pb.CancelSubmissionRequest(
+            account_id=account_id, submission_id=submission_id, include_deferred=include_deferred
+        )
         response: pb.CancelSubmissionResponse = self._write(request, args)
         return calls.require_level_met(response.served, response.submission)
 

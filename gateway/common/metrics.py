@@ -142,7 +142,7 @@ class GatewayMetrics:
         self.submission_recipients = create_counter(
             "submission_recipients",
             "Changes to the status of a recipient of a submission, by outcome: relayed, "
-            "delivered, deferred, delayed, failed or complained.",
+            "delivered, deferred, delayed, failed, expired or complained.",
             "outcome",
         )
         self.queue_active = Gauge(

@@ -13,7 +13,7 @@ from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
-from typing import Final
+from typing import Final, NamedTuple
 
 from mailraft.accounts.addresses.resolver import AddressResolver
 from mailraft.accounts.conflicts import retry_on_conflict
@@ -44,7 +44,12 @@ _STATES: Final = {
     "delayed": RecipientState.RELAYED,
     "delivered": RecipientState.DELIVERED,
 }
-_UNSENT_STATES: Final = (RecipientState.QUEUED, RecipientState.DEFERRED, RecipientState.CANCELLED)
+_UNSENT_STATES: Final = (
+    RecipientState.QUEUED,
+    RecipientState.DEFERRED,
+    RecipientState.CANCELLED,
+    RecipientState.EXPIRED,
+)
 # A retry of the delivery would meet these errors again.
 _PERMANENT_ERRORS: Final = (
     errors.InternalError,
@@ -53,6 +58,13 @@ _PERMANENT_ERRORS: Final = (
     errors.NotFoundError,
     errors.PermissionDeniedError,
 )
+
+
+class ReportMatch(NamedTuple):
+    """The account that has the submission of a report, and whether it needs the message itself."""
+
+    account_id: str
+    is_wanted: bool
 
 
 class BounceMatcher:
@@ -67,11 +79,11 @@ class BounceMatcher:
 
     async def apply(
         self, data: SpoolExtent, recipients: Sequence[ResolvedRecipient], *, has_null_sender: bool
-    ) -> None:
+    ) -> ReportMatch | None:
         """Process a message that may be a report. Raises MailraftError if it must be retried."""
         accepted = [each for each in recipients if not each.refusal]
         if not any(map(_may_have_submissions, accepted)):
-            return
+            return None
         beginning = SpooledMessage([data]).read(0, reports.REPORT_MAX_BYTES)
         try:
             report = await asyncio.to_thread(
@@ -80,25 +92,26 @@ class BounceMatcher:
         except Exception:
             # Every retry would fail in the same way, until the MTA gives up on the message.
             log.exception("a possible delivery report could not be parsed")
-            return
+            return None
         if report is None:
-            return
+            return None
         addresses = [each.path.original_recipient for each in accepted]
         addresses += [each.path.address for each in accepted]
         try:
             for candidate in reports.list_candidates(report, addresses, self._addresses.delimiter):
-                if await self._apply_report(candidate, accepted):
-                    break
+                if match := await self._apply_report(candidate, accepted):
+                    return match
         except _PERMANENT_ERRORS as error:
             log.warning("a delivery report was not matched with its submission: %s", error)
+        return None
 
     async def _apply_report(
         self, report: StatusNotification, recipients: Sequence[ResolvedRecipient]
-    ) -> bool:
-        """Apply a report, and return whether its submission was found."""
+    ) -> ReportMatch | None:
+        """Apply a report, and return None if its submission was not found."""
         receivers = {target.account_id for each in recipients for target in each.destinations}
-        if await self._search(report, receivers, receivers):
-            return True
+        if match := await self._search(report, receivers, receivers):
+            return match
         # The record of mail that a user has sent as a team can be in the user's own account.
         list_delegates = partial(list_delegated_senders, self._client)
         addresses = {each.path.address for each in recipients}
@@ -110,8 +123,8 @@ class BounceMatcher:
 
     async def _search(
         self, report: StatusNotification, account_ids: Collection[str], receivers: set[str]
-    ) -> bool:
-        """Apply a report in some accounts, and return whether one of them has the submission."""
+    ) -> ReportMatch | None:
+        """Apply a report in some accounts, and return None if none of them has the submission."""
         ordered = sorted(account_ids)[:ACCOUNTS_MAX]
         failure = None
         for start in range(0, len(ordered), _CONCURRENT_READS):
@@ -121,26 +134,27 @@ class BounceMatcher:
                 if isinstance(result, BaseException):
                     failure = result
                 elif result:
-                    return True
+                    return result
         if failure is not None:
             raise failure
-        return False
+        return None
 
     async def _apply_in_account(
         self, report: StatusNotification, account_id: str, receivers: set[str]
-    ) -> bool:
+    ) -> ReportMatch | None:
         record = await self._find_record(report, account_id)
         if record is None:
-            return False
+            return None
         if account_id not in receivers:
             route = await self._addresses.find_route(record.sender)
             if receivers.isdisjoint(route.account_ids):
-                return False
+                return None
         # The record is read again afterwards, because an attempt stores it before its claim ends.
         is_sending = record.is_pending and await self._is_sending(account_id, record)
         update = partial(self._update, report, account_id, record.submission_id, is_sending)
-        await retry_on_conflict("the submission", update)
-        return True
+        updated = await retry_on_conflict("the submission", update)
+        is_redundant = updated is not None and updated.skips_copy and _is_recorded(report, updated)
+        return ReportMatch(account_id, is_wanted=not is_redundant)
 
     async def _find_record(
         self, report: StatusNotification, account_id: str
@@ -157,22 +171,39 @@ class BounceMatcher:
 
     async def _update(
         self, report: StatusNotification, account_id: str, submission_id: str, is_sending: bool
-    ) -> None:
+    ) -> SubmissionRecord | None:
         record = await records.read_record(self._client, account_id, submission_id)
         if record is None:
-            return
+            return None
         if report.is_complaint:
             updated, outcomes = _apply_complaint(report, record)
         else:
             updated, outcomes = _apply_results(report, record, is_sending=is_sending)
         if not outcomes:
-            return
+            return record
         await suppress_reported(self._client, account_id, report, record, updated)
         change = events.build_status_put(updated, record)
         await write_once(self._client.write_documents, account_id, [change])
         for outcome, count in outcomes.items():
             self._metrics.submission_recipients.labels(outcome).inc(count)
             log.info("%s: kind=report, recipients=%d, status=%s", submission_id, count, outcome)
+        return updated
+
+
+def _is_recorded(report: StatusNotification, record: SubmissionRecord) -> bool:
+    """Return whether a record shows the complaint or all failures that a report has."""
+    if report.is_complaint:
+        return bool(record.complaint_ms)
+    failed = {
+        fold(each.address)
+        for each in record.recipients
+        if RecipientState.FAILED in (each.state, each.reported_state)
+    }
+    return all(
+        not failed.isdisjoint((fold(each.original_address), fold(each.final_address)))
+        for each in report.recipients
+        if each.action == "failed"
+    )
 
 
 def _may_have_submissions(recipient: ResolvedRecipient) -> bool:

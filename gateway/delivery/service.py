@@ -173,9 +173,13 @@ class LocalDelivery:
         shared = {target for each in recipients if each.is_list for target in each.destinations}
         # The status changes first, so that it is current when a service learns of the report.
         report_failure = ""
+        discarded: list[DeliveryTarget] = []
         if header.may_be_report(has_null_sender=envelope.has_null_sender):
-            report_failure = await self._apply_report(envelope, data)
+            report_failure, discarded = await self._apply_report(envelope, data)
+        for target in discarded:
+            local.pop(target, None)
         results = await self._deliverer.deliver(messages, local, shared, originals)
+        results.update(dict.fromkeys(discarded, Disposition("discarded")))
         outcomes = []
         pacer = Pacer()
         for each in recipients:
@@ -199,15 +203,24 @@ class LocalDelivery:
             await self._quota_warnings.check(delivered, size_bytes)
         return outcomes
 
-    async def _apply_report(self, envelope: DeliveryEnvelope, data: SpoolExtent) -> str:
-        """Update the submission that a report concerns. Return a reply if that must be retried."""
+    async def _apply_report(
+        self, envelope: DeliveryEnvelope, data: SpoolExtent
+    ) -> tuple[str, list[DeliveryTarget]]:
+        """Update the submission that a report concerns.
+
+        Return a reply if that must be retried, and the destinations that do not need the report.
+        Bounces would otherwise fill the quota of an account that sends without Sent copies.
+        """
         try:
-            await self._bounces.apply(
+            match = await self._bounces.apply(
                 data, envelope.recipients, has_null_sender=envelope.has_null_sender
             )
         except errors.MailraftError as error:
-            return error_to_reply(error)
-        return ""
+            return error_to_reply(error), []
+        if match is None or match.is_wanted:
+            return "", []
+        targets = (target for each in envelope.recipients for target in each.destinations)
+        return "", [each for each in targets if each.account_id == match.account_id]
 
     def _record(
         self,

@@ -76,7 +76,7 @@ class LocalTransport:
                         await spool.write(chunk)
             except SpoolFullError as error:
                 raise TemporaryError("the gateway cannot buffer the message now") from error
-            claim.check()
+            message.check()
             outcomes = await self._delivery.deliver_to_addresses(
                 status.record.sender,
                 status.list_remaining(),

@@ -14,7 +14,11 @@ from mailraft.gateway.common.metrics import GatewayMetrics
 from mailraft.gateway.outgoing.mail import OutgoingPolicy
 from mailraft.gateway.outgoing.outbox import list_recipients
 from mailraft.gateway.outgoing.release_status import ReleaseStatus
-from mailraft.gateway.outgoing.transmission import CheckedMessage, TransmissionCheck
+from mailraft.gateway.outgoing.transmission import (
+    CheckedMessage,
+    MailExpiredError,
+    TransmissionCheck,
+)
 from mailraft.gateway.queue.claim import Claim
 from mailraft.gateway.queue.handler import Completion, PermanentError, QueuePolicy, TemporaryError
 from mailraft.wire.addresses import MailAddress
@@ -67,6 +71,8 @@ class SubmissionHandler:
             await status.store_sent()
         except errors.SenderNotAllowedError as error:
             status.add(pending, RecipientState.FAILED, "5.7.1", str(error))
+        except MailExpiredError:
+            status.add(pending, RecipientState.EXPIRED, "4.4.7", "the expiry time has passed")
         except PermanentError as error:
             status.add(pending, RecipientState.FAILED, "5.6.0", str(error))
         except (TemporaryError, DomainSuspendedError) as error:
@@ -77,7 +83,7 @@ class SubmissionHandler:
         summary = _summarize(status)
         if status.record.is_pending:
             raise TemporaryError(summary)
-        if all(each.state is RecipientState.FAILED for each in status.results.values()):
+        if all(each.state.is_failure for each in status.results.values()):
             raise PermanentError(summary)
         return Completion(summary)
 
@@ -91,6 +97,8 @@ class SubmissionHandler:
                 detail = f"the mail has expired in the queue: {each.detail or reason}"
                 status.add([each.address], RecipientState.FAILED, "4.4.7", detail)
         await status.store_all()
+        if status.record.skips_copy:
+            return "the status was stored"
         return "a report was stored in the INBOX"
 
     async def _read_status(self, claim: Claim) -> ReleaseStatus | None:

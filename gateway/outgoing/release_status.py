@@ -104,7 +104,8 @@ class ReleaseStatus(AttemptResults):
         record = replace(self.record, recipients=tuple(recipients))
         changes = [events.build_status_put(record, self.record)]
         self._is_current = False
-        if failures := [each for each in applied if each.state is RecipientState.FAILED]:
+        failures = [each for each in applied if each.state.is_failure]
+        if failures and not record.skips_copy:
             await write_once(
                 client.append,
                 account_id,

@@ -96,7 +96,7 @@ class RelaySender:
                 status.add_reply(addresses, reply)
             elif accepted := await _add_recipients(session, addresses, status):
                 async with aclosing(message.read_chunks()) as chunks:
-                    reply = await session.send_data(chunks, message.claim.check)
+                    reply = await session.send_data(chunks, message.check)
                 status.add_reply(accepted, reply)
             is_reusable = (
                 session.transactions < self.relay.messages_per_connection

@@ -12,7 +12,13 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import Final, Literal, NamedTuple
 
-from mailraft.accounts.queue.entries import EntryRef, QueueEntry, get_send_time_ms, now_ms
+from mailraft.accounts.queue.entries import (
+    EntryRef,
+    QueueEntry,
+    get_expire_time_ms,
+    get_send_time_ms,
+    now_ms,
+)
 from mailraft.client import AsyncClient, Consistency, UpdateDocument, errors
 from mailraft.gateway.common.metrics import GatewayMetrics
 from mailraft.gateway.queue.claim import Claim, ClaimLostError, MissingChunkError
@@ -191,6 +197,10 @@ class EntryProcessor:
     async def _record(self, claim: Claim, outcome: Outcome) -> None:
         if outcome.status == "deferred":
             delay_s = compute_backoff_s(self._policy, claim.entry.attempts, outcome.is_service_down)
+            # The sender should learn of an expiry when it happens, and not an hour later.
+            remaining_ms = get_expire_time_ms(claim.entry) - claim.read_clock_ms()
+            if remaining_ms > 0:
+                delay_s = min(delay_s, remaining_ms / 1000)
             await claim.release(delay_s, _to_line(outcome.detail))
         elif outcome.status == "continued":
             await claim.release(0.0, "")

@@ -20,7 +20,7 @@ from mailraft.gateway.sessions.queries import QueryExecutor
 from mailraft.gateway.sessions.registry import SessionRegistry
 from mailraft.gateway.sessions.revocation import ACCOUNT_DISABLED, RevocationMonitor
 from mailraft.v1 import session_pb2
-from mailraft.wire import limits
+from mailraft.wire import feature_levels, limits
 
 
 class SessionControl:
@@ -64,6 +64,7 @@ class SessionControl:
             domains=domains if len(domains) <= limits.GATEWAY_DOMAINS_MAX else (),
             delivery=delivery,
             grpc_address=grpc_address,
+            feature_level=feature_levels.LEVEL,
         )
         self._channel = RelayChannel(grpc_client or self._client, gateway, self._queries.execute)
         components = (self._channel, self._revocations, self.last_logins)

@@ -92,13 +92,21 @@ class SessionRelay:
     ) -> pb.ListGatewayListenersResponse:
         self._check_available(request, call)
         now_s = self._node.now_s()
-        addresses = {
-            each.instance.grpc_address
+        recent = [
+            each
             for each in self._gateways.values()
             if each.streams or each.last_seen_s > now_s - LISTENER_RETENTION_S
-        }
+        ]
+        addresses = {each.instance.grpc_address for each in recent}
+        levels = [
+            each.instance.feature_level or feature_levels.GATEWAY_CALLS
+            for each in recent
+            if not each.stopped
+        ]
         return pb.ListGatewayListenersResponse(
-            addresses=sorted(addresses - {""}), uptime_ms=int((now_s - self._start_s) * 1000)
+            addresses=sorted(addresses - {""}),
+            uptime_ms=int((now_s - self._start_s) * 1000),
+            gateway_feature_level=min(levels, default=0),
         )
 
     async def GetDeliveryCapabilities(

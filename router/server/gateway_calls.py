@@ -25,7 +25,7 @@ from mailraft.router.core.failures import (
 )
 from mailraft.router.core.methods import ApiMethod, is_idempotent
 from mailraft.router.server.gateway_directory import GatewayDirectory
-from mailraft.wire import errors, limits, tracing
+from mailraft.wire import errors, feature_levels, limits, submissions, tracing
 from mailraft.wire.credentials import AnyCredentials
 from mailraft.wire.memory import MIB, process_budget
 from mailraft.wire.memory_waits import hold_memory
@@ -56,12 +56,36 @@ class GatewayForwarder:
         await self._directory.close()
         await self._pool.close()
 
+    async def check_gateway_level(self, request: Message) -> None:
+        """Raise FeatureNotEnabledError if a running gateway would ignore a part of a request.
+
+        The cluster's level covers only the nodes, and any gateway can transmit queued mail.
+        """
+        needed = submissions.get_required_level(request)
+        if needed <= feature_levels.GATEWAY_CALLS:
+            return
+        if await self._directory.has_gateway_below(needed):
+            raise errors.FeatureNotEnabledError(
+                f"this call needs feature level {needed}, which a running gateway lacks: "
+                f"upgrade every gateway to {feature_levels.get_first_release(needed)} or newer"
+            )
+
+    def guard(self, serve: ServeGatewayCall) -> ServeGatewayCall:
+        """Return a gateway's own handler, preceded by the check of the other gateways."""
+
+        async def check_and_serve(method: ApiMethod, request: Message, end_s: float) -> Message:
+            await self.check_gateway_level(request)
+            return await serve(method, request, end_s)
+
+        return check_and_serve
+
     async def forward(self, method: ApiMethod, request: Message, end_s: float) -> Message:
         """Return a gateway's response to a request, or raise its error.
 
         Raises GatewayUnavailableError if no gateway has served the request, and CommitUnknownError
         if a gateway has failed while it was serving a mutation.
         """
+        await self.check_gateway_level(request)
         lost: list[str] = []
         try:
             async with _reserve_copies(end_s):

@@ -22,6 +22,7 @@ from mailraft.v1 import cluster_pb2, session_pb2
 from mailraft.wire import errors
 
 REFRESH_INTERVAL_S: Final = 5.0
+LEVEL_REFRESH_INTERVAL_S: Final = 0.25  # This applies while an older gateway may be running.
 QUERY_TIMEOUT_S: Final = 2.0
 PROBE_TIMEOUT_S: Final = 2.0
 # A relay that has run for less time may not have heard from every gateway.
@@ -39,6 +40,8 @@ class GatewayDirectory:
         self._refreshing: asyncio.Task[None] | None = None
         self._refreshed_s = float("-inf")
         self._complete_s = float("-inf")
+        self._gateway_level = 0
+        self._level_s = float("-inf")
         self._probes: dict[str, asyncio.Task[errors.MailraftError | None]] = {}
 
     def list_addresses(self) -> list[str]:
@@ -62,6 +65,17 @@ class GatewayDirectory:
             self._refreshed_s = time.monotonic()
             self._refreshing = asyncio.create_task(self._query_relays())
 
+    async def has_gateway_below(self, level: int) -> bool:
+        """Return whether a gateway is known to run that does not support a feature level."""
+        is_recent = time.monotonic() < self._level_s + 2 * REFRESH_INTERVAL_S
+        if is_recent and self._gateway_level >= level:
+            self.refresh()
+            return False
+        self.refresh(LEVEL_REFRESH_INTERVAL_S)
+        assert self._refreshing is not None
+        await asyncio.wait([self._refreshing])
+        return 0 < self._gateway_level < level
+
     async def probe(self, address: str) -> errors.MailraftError | None:
         """Return the error of a trivial call to a listener, which concurrent callers share."""
         return await asyncio.shield(self._start_probe(address))
@@ -78,6 +92,10 @@ class GatewayDirectory:
         queries = [self._query_relay(shard, each) for each in topology.get_endpoints(shard)]
         responses = [each for each in await asyncio.gather(*queries) if each is not None]
         addresses = {address for each in responses for address in each.addresses}
+        if responses:
+            levels = (each.gateway_feature_level for each in responses)
+            self._gateway_level = min(filter(None, levels), default=0)
+            self._level_s = self._refreshed_s
         is_warm = any(each.uptime_ms >= RELAY_WARMUP_MS for each in responses)
         # Just after the replicas have moved, a silent relay can be the only one that knows them.
         if is_warm and (addresses or len(responses) == len(queries)):

@@ -56,19 +56,33 @@ async def send(
             help="Send after a delay such as 2h, or at an ISO 8601 time (by default in UTC).",
         ),
     ] = "",
+    expire: Annotated[
+        str,
+        typer.Option(
+            "--expire",
+            metavar="TIME",
+            help="Give up after a delay from now, or at an ISO 8601 time.",
+        ),
+    ] = "",
+    skip_sent_copy: Annotated[
+        bool, typer.Option("--skip-sent-copy", help="Store neither a copy nor its bounces.")
+    ] = False,
     dry_run: DryRunOption = False,
 ) -> None:
     """Send a message from an account, and store a copy in its Sent mailbox.
 
     The command ends when the message is queued, and fails if a recipient is refused at once. It
     needs a running gateway, and a client certificate with the permission send. A dry run checks
-    the message, its sender and the quota.
+    the message, its sender, the suppression list and the quota.
 
     Example: mailraft mail send alice@example.org message.eml
     """
     from mailraft.cluster.cli.mail.mail import read_message_file
 
-    send_at = _parse_send_time(at) if at else None
+    send_at = _parse_future_time(at, "--at") if at else None
+    expire_at = _parse_future_time(expire, "--expire") if expire else None
+    if send_at and expire_at and expire_at <= send_at:
+        raise typer.BadParameter("must be after the time of --at", param_hint="--expire")
     raw = read_message_file(file)
     if dry_run:
         request = pb.SendMessageRequest(
@@ -77,12 +91,19 @@ async def send(
             mail_from=sender,
             rcpt_to=to,
             send_time_ms=to_time_ms(send_at),
+            skip_sent_copy=skip_sent_copy,
         )
         submission = await _predict_submission(session, request)
         print_dry_run_notice(session.output)
     else:
         submission = await session.client.send(
-            account, raw, mail_from=sender, rcpt_to=to or (), send_at=send_at
+            account,
+            raw,
+            mail_from=sender,
+            rcpt_to=to or (),
+            send_at=send_at,
+            expire_at=expire_at,
+            skip_sent_copy=skip_sent_copy,
         )
     recipients = [
         {
@@ -107,24 +128,31 @@ async def send(
         fail(session.output, "NOT_SENT", message, failed[0]["detail"], ExitCode.FAILED)
 
 
-def _parse_send_time(text: str) -> datetime:
+def _parse_future_time(text: str, option: str) -> datetime:
     try:
         time_s = time.time() + parse_duration_ms(text) / 1000
     except ValueError:
         time_s = parse_time_ms(text) / 1000
         if time_s < time.time():
-            raise typer.BadParameter(f"{text!r} is in the past", param_hint="--at") from None
+            raise typer.BadParameter(f"{text!r} is in the past", param_hint=option) from None
     try:
         return datetime.fromtimestamp(time_s, UTC)
     except (ValueError, OverflowError):
-        raise typer.BadParameter(f"{text!r} is too far ahead", param_hint="--at") from None
+        raise typer.BadParameter(f"{text!r} is too far ahead", param_hint=option) from None
 
 
 async def _predict_submission(
     session: CommandSession, request: pb.SendMessageRequest
 ) -> pb.Submission:
     from mailraft.accounts.addresses.resolver import AddressResolver
-    from mailraft.accounts.submissions import composing, preparing, records, senders, status
+    from mailraft.accounts.submissions import (
+        composing,
+        preparing,
+        records,
+        senders,
+        status,
+        suppressions,
+    )
     from mailraft.accounts.submissions.reply_recipients import ReplyIdentity
 
     account = await session.client.get_account(request.account_id)
@@ -141,7 +169,9 @@ async def _predict_submission(
         send_at_ms=request.send_time_ms,
     )
     await rules.check_record(account.account_id, record)
-    check_quota(account, 1, len(message.copy))
+    record = await suppressions.refuse_recipients(session.client, account, record)
+    if not request.skip_sent_copy:
+        check_quota(account, 1, len(message.copy))
     return status.format_record(record)
 
 

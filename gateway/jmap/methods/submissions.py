@@ -36,6 +36,7 @@ _DELIVERY: Final = {
     pb.RECIPIENT_STATE_FAILED: ("no", "550", "5.0.0"),
     pb.RECIPIENT_STATE_CANCELLED: ("no", "554", "5.0.0"),
     pb.RECIPIENT_STATE_UNKNOWN: ("unknown", "250", "2.0.0"),
+    pb.RECIPIENT_STATE_EXPIRED: ("no", "554", "4.4.7"),
 }
 _SMTP_REPLY: Final = re.compile(r"[245][0-9][0-9][ -]")
 

@@ -69,6 +69,7 @@ class GatewayInstance(_message.Message):
     DOMAINS_FIELD_NUMBER: _builtins.int
     DELIVERY_FIELD_NUMBER: _builtins.int
     GRPC_ADDRESS_FIELD_NUMBER: _builtins.int
+    FEATURE_LEVEL_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """A random value that the process chooses when it starts."""
     host: _builtins.str
@@ -82,6 +83,8 @@ class GatewayInstance(_message.Message):
     """The HOST:PORT at which nodes and routers reach the gateway's gRPC listener, if it has one. The
     forwarded calls contain passwords, so roles other than router and node get METHOD_NOT_ALLOWED.
     """
+    feature_level: _builtins.int
+    """The highest feature level that the gateway supports. It is 0 before release 0.8.0."""
     @_builtins.property
     def domains(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The domains in which the gateway maps user@domain to the account user, at most 1,000. It is
@@ -102,10 +105,11 @@ class GatewayInstance(_message.Message):
         domains: _abc.Iterable[_builtins.str] | None = ...,
         delivery: Global___GatewayDelivery | None = ...,
         grpc_address: _builtins.str = ...,
+        feature_level: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["delivery", b"delivery"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["delivery", b"delivery", "domains", b"domains", "grpc_address", b"grpc_address", "host", b"host", "id", b"id", "pid", b"pid", "restart_key", b"restart_key"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["delivery", b"delivery", "domains", b"domains", "feature_level", b"feature_level", "grpc_address", b"grpc_address", "host", b"host", "id", b"id", "pid", b"pid", "restart_key", b"restart_key"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -363,8 +367,13 @@ class ListGatewayListenersResponse(_message.Message):
 
     ADDRESSES_FIELD_NUMBER: _builtins.int
     UPTIME_MS_FIELD_NUMBER: _builtins.int
+    GATEWAY_FEATURE_LEVEL_FIELD_NUMBER: _builtins.int
     uptime_ms: _builtins.int
     """How long the relay has been running. Gateways need a few seconds to find a new relay."""
+    gateway_feature_level: _builtins.int
+    """The lowest feature level among the gateways that have been connected in that time and have not
+    stopped, with or without a listener. Those before release 0.8.0 count as 6. 0 if there is none.
+    """
     @_builtins.property
     def addresses(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The grpc_address of each gateway that has been connected to the relay in the last 30 seconds."""
@@ -374,10 +383,11 @@ class ListGatewayListenersResponse(_message.Message):
         *,
         addresses: _abc.Iterable[_builtins.str] | None = ...,
         uptime_ms: _builtins.int = ...,
+        gateway_feature_level: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["addresses", b"addresses", "uptime_ms", b"uptime_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["addresses", b"addresses", "gateway_feature_level", b"gateway_feature_level", "uptime_ms", b"uptime_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

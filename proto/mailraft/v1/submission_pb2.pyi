@@ -54,13 +54,15 @@ class _RecipientStateEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Recipi
     confirmed its delivery. With a relay, local recipients are RELAYED like all others.
     """
     RECIPIENT_STATE_FAILED: _RecipientState.ValueType  # 5
-    """The mail was refused, has bounced or has expired in the queue."""
+    """The mail was refused, has bounced or was deferred for five days."""
     RECIPIENT_STATE_CANCELLED: _RecipientState.ValueType  # 6
     """The mail was cancelled, or an operator has deleted it from the queue."""
     RECIPIENT_STATE_UNKNOWN: _RecipientState.ValueType  # 7
     """The mail is no longer queued, and may or may not have been sent. This happens if the account is
     restored from a backup in which the mail was still queued.
     """
+    RECIPIENT_STATE_EXPIRED: _RecipientState.ValueType  # 8
+    """The expire_time_ms of the submission has passed before the mail was sent."""
 
 class RecipientState(_RecipientState, metaclass=_RecipientStateEnumTypeWrapper): ...
 
@@ -78,13 +80,15 @@ RECIPIENT_STATE_DELIVERED: RecipientState.ValueType  # 4
 confirmed its delivery. With a relay, local recipients are RELAYED like all others.
 """
 RECIPIENT_STATE_FAILED: RecipientState.ValueType  # 5
-"""The mail was refused, has bounced or has expired in the queue."""
+"""The mail was refused, has bounced or was deferred for five days."""
 RECIPIENT_STATE_CANCELLED: RecipientState.ValueType  # 6
 """The mail was cancelled, or an operator has deleted it from the queue."""
 RECIPIENT_STATE_UNKNOWN: RecipientState.ValueType  # 7
 """The mail is no longer queued, and may or may not have been sent. This happens if the account is
 restored from a backup in which the mail was still queued.
 """
+RECIPIENT_STATE_EXPIRED: RecipientState.ValueType  # 8
+"""The expire_time_ms of the submission has passed before the mail was sent."""
 Global___RecipientState: _TypeAlias = RecipientState  # noqa: Y015
 
 class _SuppressionReason:
@@ -151,6 +155,8 @@ class Submission(_message.Message):
     DELEGATE_ACCOUNT_ID_FIELD_NUMBER: _builtins.int
     COMPLAINT_TIME_MS_FIELD_NUMBER: _builtins.int
     LABELS_FIELD_NUMBER: _builtins.int
+    EXPIRE_TIME_MS_FIELD_NUMBER: _builtins.int
+    SKIP_SENT_COPY_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """The ID stays the same if the account is renamed or restored."""
     message_id: _builtins.str
@@ -174,6 +180,9 @@ class Submission(_message.Message):
     """The time at which the first complaint (RFC 5965) about the message arrived, or 0. It is also set
     if the complaint does not reveal which recipient has complained.
     """
+    expire_time_ms: _builtins.int
+    """These fields have the values of SendMessageRequest."""
+    skip_sent_copy: _builtins.bool
     @_builtins.property
     def recipients(self) -> _containers.RepeatedCompositeFieldContainer[Global___RecipientStatus]:
         """The envelope recipients, including those of Bcc."""
@@ -196,10 +205,12 @@ class Submission(_message.Message):
         delegate_account_id: _builtins.str = ...,
         complaint_time_ms: _builtins.int = ...,
         labels: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+        expire_time_ms: _builtins.int = ...,
+        skip_sent_copy: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["complaint_time_ms", b"complaint_time_ms", "created_time_ms", b"created_time_ms", "delegate_account_id", b"delegate_account_id", "header_message_id", b"header_message_id", "id", b"id", "labels", b"labels", "mail_from", b"mail_from", "message_id", b"message_id", "recipients", b"recipients", "send_time_ms", b"send_time_ms", "thread_id", b"thread_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["complaint_time_ms", b"complaint_time_ms", "created_time_ms", b"created_time_ms", "delegate_account_id", b"delegate_account_id", "expire_time_ms", b"expire_time_ms", "header_message_id", b"header_message_id", "id", b"id", "labels", b"labels", "mail_from", b"mail_from", "message_id", b"message_id", "recipients", b"recipients", "send_time_ms", b"send_time_ms", "skip_sent_copy", b"skip_sent_copy", "thread_id", b"thread_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -292,6 +303,8 @@ class SendMessageRequest(_message.Message):
     SEND_TIME_MS_FIELD_NUMBER: _builtins.int
     REPLACE_DRAFT_ID_FIELD_NUMBER: _builtins.int
     LABELS_FIELD_NUMBER: _builtins.int
+    EXPIRE_TIME_MS_FIELD_NUMBER: _builtins.int
+    SKIP_SENT_COPY_FIELD_NUMBER: _builtins.int
     account_id: _builtins.str
     request_id: _builtins.bytes
     raw: _builtins.bytes
@@ -312,6 +325,17 @@ class SendMessageRequest(_message.Message):
     """
     replace_draft_id: _builtins.str
     """A draft that the message supersedes, and that is expunged like draft_id."""
+    expire_time_ms: _builtins.int
+    """From this time on, by the clock of the store, the message is no longer transmitted, and its
+    pending recipients become EXPIRED. It does not recall mail from the relay, and does not extend
+    the five days of retries. It must be after send_time_ms, and 0 means never. Requires feature
+    level 7.
+    """
+    skip_sent_copy: _builtins.bool
+    """Stores neither a Sent copy nor a failure report, so that sending needs no quota. A bounce or a
+    complaint is discarded once the status has recorded it. It cannot be combined with draft_id or
+    replace_draft_id. Requires feature level 7.
+    """
     @_builtins.property
     def write_options(self) -> _common_pb2.WriteOptions: ...
     @_builtins.property
@@ -346,10 +370,12 @@ class SendMessageRequest(_message.Message):
         send_time_ms: _builtins.int = ...,
         replace_draft_id: _builtins.str = ...,
         labels: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+        expire_time_ms: _builtins.int = ...,
+        skip_sent_copy: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["blob_id", b"blob_id", "draft_id", b"draft_id", "fields", b"fields", "raw", b"raw", "source", b"source", "write_options", b"write_options"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["account_id", b"account_id", "blob_id", b"blob_id", "draft_id", b"draft_id", "fields", b"fields", "labels", b"labels", "mail_from", b"mail_from", "raw", b"raw", "rcpt_to", b"rcpt_to", "replace_draft_id", b"replace_draft_id", "request_id", b"request_id", "send_time_ms", b"send_time_ms", "source", b"source", "write_options", b"write_options"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["account_id", b"account_id", "blob_id", b"blob_id", "draft_id", b"draft_id", "expire_time_ms", b"expire_time_ms", "fields", b"fields", "labels", b"labels", "mail_from", b"mail_from", "raw", b"raw", "rcpt_to", b"rcpt_to", "replace_draft_id", b"replace_draft_id", "request_id", b"request_id", "send_time_ms", b"send_time_ms", "skip_sent_copy", b"skip_sent_copy", "source", b"source", "write_options", b"write_options"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType_source: _TypeAlias = _typing.Literal["fields", "raw", "blob_id", "draft_id"]  # noqa: Y015
     _WhichOneofArgType_source: _TypeAlias = _typing.Literal["source", b"source"]  # noqa: Y015
@@ -587,9 +613,16 @@ class CancelSubmissionRequest(_message.Message):
     REQUEST_ID_FIELD_NUMBER: _builtins.int
     WRITE_OPTIONS_FIELD_NUMBER: _builtins.int
     SUBMISSION_ID_FIELD_NUMBER: _builtins.int
+    INCLUDE_DEFERRED_FIELD_NUMBER: _builtins.int
     account_id: _builtins.str
     request_id: _builtins.bytes
     submission_id: _builtins.str
+    include_deferred: _builtins.bool
+    """Also cancels the recipients that are still pending after an attempt. The Sent copy then stays,
+    because others may have the mail, as may a cancelled recipient if the relay's reply was lost.
+    While an attempt is in progress, the call fails with SUBMISSION_STARTED and can be repeated.
+    Requires feature level 7.
+    """
     @_builtins.property
     def write_options(self) -> _common_pb2.WriteOptions: ...
     def __init__(
@@ -599,10 +632,11 @@ class CancelSubmissionRequest(_message.Message):
         request_id: _builtins.bytes = ...,
         write_options: _common_pb2.WriteOptions | None = ...,
         submission_id: _builtins.str = ...,
+        include_deferred: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["write_options", b"write_options"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["account_id", b"account_id", "request_id", b"request_id", "submission_id", b"submission_id", "write_options", b"write_options"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["account_id", b"account_id", "include_deferred", b"include_deferred", "request_id", b"request_id", "submission_id", b"submission_id", "write_options", b"write_options"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

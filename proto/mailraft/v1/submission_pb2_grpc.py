@@ -120,7 +120,7 @@ class SubmissionServiceServicer:
     def CancelSubmission(self, request, context):
         """Cancels a submission before the first attempt to transmit it, and turns its Sent copy into a
         draft with a new ID. Cancelling it again changes nothing. A principal needs send_as. Errors:
-        SUBMISSION_NOT_FOUND, SUBMISSION_STARTED, RIGHTS_MISSING.
+        SUBMISSION_NOT_FOUND, SUBMISSION_STARTED, RIGHTS_MISSING, FEATURE_NOT_ENABLED.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

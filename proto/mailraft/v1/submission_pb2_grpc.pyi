@@ -68,7 +68,7 @@ class SubmissionServiceStub:
     CancelSubmission: _grpc.UnaryUnaryMultiCallable[_submission_pb2.CancelSubmissionRequest, _submission_pb2.CancelSubmissionResponse]
     """Cancels a submission before the first attempt to transmit it, and turns its Sent copy into a
     draft with a new ID. Cancelling it again changes nothing. A principal needs send_as. Errors:
-    SUBMISSION_NOT_FOUND, SUBMISSION_STARTED, RIGHTS_MISSING.
+    SUBMISSION_NOT_FOUND, SUBMISSION_STARTED, RIGHTS_MISSING, FEATURE_NOT_ENABLED.
     """
     GetSuppressionList: _grpc.UnaryUnaryMultiCallable[_submission_pb2.GetSuppressionListRequest, _submission_pb2.GetSuppressionListResponse]
     """Returns whether the suppression list of an account is on, its size, and the entries of given
@@ -112,7 +112,7 @@ class SubmissionServiceAsyncStub(SubmissionServiceStub):
     CancelSubmission: _aio.UnaryUnaryMultiCallable[_submission_pb2.CancelSubmissionRequest, _submission_pb2.CancelSubmissionResponse]  # type: ignore[assignment]
     """Cancels a submission before the first attempt to transmit it, and turns its Sent copy into a
     draft with a new ID. Cancelling it again changes nothing. A principal needs send_as. Errors:
-    SUBMISSION_NOT_FOUND, SUBMISSION_STARTED, RIGHTS_MISSING.
+    SUBMISSION_NOT_FOUND, SUBMISSION_STARTED, RIGHTS_MISSING, FEATURE_NOT_ENABLED.
     """
     GetSuppressionList: _aio.UnaryUnaryMultiCallable[_submission_pb2.GetSuppressionListRequest, _submission_pb2.GetSuppressionListResponse]  # type: ignore[assignment]
     """Returns whether the suppression list of an account is on, its size, and the entries of given
@@ -183,7 +183,7 @@ class SubmissionServiceServicer(metaclass=_abc_1.ABCMeta):
     ) -> _typing.Union[_submission_pb2.CancelSubmissionResponse, _abc.Awaitable[_submission_pb2.CancelSubmissionResponse]]:
         """Cancels a submission before the first attempt to transmit it, and turns its Sent copy into a
         draft with a new ID. Cancelling it again changes nothing. A principal needs send_as. Errors:
-        SUBMISSION_NOT_FOUND, SUBMISSION_STARTED, RIGHTS_MISSING.
+        SUBMISSION_NOT_FOUND, SUBMISSION_STARTED, RIGHTS_MISSING, FEATURE_NOT_ENABLED.
         """
 
     @_abc_1.abstractmethod
