@@ -192,9 +192,9 @@ class Submitter:
             raise errors.SenderNotAllowedError("the sender's domain is suspended") from None
         if scope.is_limited:
             await rules.check_scope(access.account_id, record, scope)
+        record = await suppressions.refuse_recipients(access.store, access.account, record)
         if not self._uses_relay(access):
             record = await refuse_remote_recipients(self._client, self._resolver, record)
-        record = await suppressions.refuse_recipients(access.store, access.account, record)
         if email is not None:
             record = replace(
                 record,

@@ -18,7 +18,7 @@ from mailraft.v1 import common_pb2
 from mailraft.v1 import submission_pb2 as pb
 from mailraft.v1.rights_pb2 import Grant
 from mailraft.wire import limits
-from sending_site import ANN, BOB, SendingSite, list_states
+from sending_site import ANN, BOB, SendingSite, build_request, list_states
 
 ZOE = "zoe@remote.test"
 HIDDEN = "hidden@remote.test"
@@ -54,6 +54,8 @@ async def test_suppressed_recipients_are_not_queued(site: SendingSite) -> None:
     assert [each.suppressed for each in stored.recipients] == [True, False]
     with pytest.raises(errors.RecipientSuppressedError, match=ZOE):
         await site.send(rcpt_to=[ZOE])
+    with pytest.raises(errors.RecipientSuppressedError):
+        await site.make_gateway(has_relay=False).send(build_request(rcpt_to=[ZOE]))
     assert await site.count() == (2, 2)
     assert (await site.send(**accepted)).id == first.id
     assert list_states(await site.send(account_id=BOB)) == ["QUEUED"] * 2
