@@ -42,6 +42,7 @@ BENCHES = {
     "scale": ("scale", "vary the node count, shard count, message size and concurrency"),
     "scale-out": ("scale_out.run", "CPU time per request with 1 to 9 nodes, routers and gateways"),
     "search": ("search.run", "the search index: a search in a million messages, and its size"),
+    "send": ("send", "the rate and the CPU time of mail that is sent through the API"),
     "sieve": ("sieve", "deliveries through a Sieve script, compared with Dovecot"),
     "sites": ("sites", "two near nodes and a distant one, on emulated links (needs root)"),
     "slow-disk": ("slow_disk.run", "deliveries during background work on a slow disk (needs cc)"),

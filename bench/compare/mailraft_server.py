@@ -63,6 +63,7 @@ class MailraftServer(PeerServer):
         tls: bool = False,
         gateway: bool = False,
         mail_log: bool = False,
+        smtp_relay: str = "",
         settings: Mapping[str, int] | None = None,
     ) -> None:
         self.name = name
@@ -77,6 +78,8 @@ class MailraftServer(PeerServer):
         )
         if gateway and hasattr(self._options, "pop3_port"):  # Releases before 0.5.0 lack POP3.
             self._options = replace(self._options, pop3_port=0)
+        if smtp_relay:  # Releases before 0.7.0 cannot send mail through the API.
+            self._options = replace(self._options, smtp_relay=smtp_relay, grpc=True)
         self._settings = {**NO_SCRUB, **(settings or {})}
         self._cluster: LocalCluster | None = None
 
