@@ -189,6 +189,12 @@ class AddressDirectory:
         """
         self._assumed[fold(entry.name)] = self._entries[entry.name] = entry
 
+    def remember(self, account: account_pb2.Account) -> None:
+        """Spare later lookups the read of an account that the caller has just read."""
+        if CopyMark.read(account) is None:  # A copy may stand for its original.
+            self._accounts[account.account_id] = account
+            self._record(account.account_id, DirectoryEntry.from_account(account))
+
     def hide(self, name: str) -> None:
         """Make later lookups behave as if no account or alias had exactly this name."""
         self._entries[name] = None

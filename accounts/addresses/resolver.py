@@ -263,13 +263,18 @@ class AddressResolver:
         return canonicalize(name, self.table)
 
     async def find_senders(
-        self, address: str, list_delegates: DelegateLookup | None = None
+        self,
+        address: str,
+        list_delegates: DelegateLookup | None = None,
+        *,
+        known: account_pb2.Account | None = None,
     ) -> Sequence[str]:
         """Return the ids of the accounts that may use the address as their envelope sender.
 
         `list_delegates` adds those who may send on behalf of the account that owns the address.
+        `known` is an account that the caller has just read.
         """
-        expansion = await self._expand_owners(address, query_backends=True)
+        expansion = await self._expand_owners(address, query_backends=True, known=known)
         accounts = {
             expansion.own_account,
             *(destination.account_id for destination in expansion.destinations),
@@ -346,7 +351,9 @@ class AddressResolver:
         targets = await expansion.resolve_targets(address, entry)
         return [text for text, each in zip(entry.targets, targets, strict=True) if not each.entry]
 
-    async def _expand_owners(self, name: str, *, query_backends: bool) -> _Expansion:
+    async def _expand_owners(
+        self, name: str, *, query_backends: bool, known: account_pb2.Account | None = None
+    ) -> _Expansion:
         await self.read_table()
         look_up, parsed = self._look_up if query_backends else None, MailAddress.parse(name)
         expansion = _Expansion(
@@ -356,6 +363,8 @@ class AddressResolver:
             owners_only=True,
             guard=self._guard,
         )
+        if known is not None:
+            expansion.directory.remember(known)
         entry = await expansion.find(parsed)
         if entry is None and look_up is not None and not parsed.domain:
             entry = await expansion.find(expansion.with_domain(parsed, ""))

@@ -12,7 +12,7 @@ import json
 import secrets
 import time
 from collections.abc import Mapping
-from dataclasses import asdict, dataclass, field, fields
+from dataclasses import dataclass, field, fields
 from typing import Final, NamedTuple
 
 from mailraft.client import AsyncClient, DeleteDocument, PutDocument
@@ -82,7 +82,8 @@ class QueueEntry:
 
     def encode(self) -> bytes:
         """Return the content of the entry's document."""
-        return json.dumps(asdict(self), separators=(",", ":")).encode()
+        members = {each.name: getattr(self, each.name) for each in fields(self)}
+        return json.dumps(members, separators=(",", ":")).encode()
 
     @classmethod
     def decode(cls, content: bytes) -> QueueEntry:
@@ -103,6 +104,30 @@ class QueueEntry:
                 f"must be from 0 to {limits.DOCUMENTS_PER_CALL_MAX - 1}"
             )
         return entry
+
+
+class NewEntry(NamedTuple):
+    """An entry as a gateway has just committed it, with the other documents of that write.
+
+    It spares the first attempt its reads. The claim depends on `etag`, so it fails if the entry has
+    been cancelled or claimed meanwhile.
+    """
+
+    etag: str
+    documents: Mapping[str, PutDocument]
+
+    def get_document(self, name: str) -> document_pb2.Document | None:
+        """Return a document as a read would have, or None if the write has not put it."""
+        put = self.documents.get(name)
+        if put is None:
+            return None
+        return document_pb2.Document(
+            name=name,
+            content=put.content,
+            etag=self.etag,
+            due_time_ms=put.due_time_ms,
+            expire_time_ms=put.expire_time_ms,
+        )
 
 
 def holds_only_copy(entry: QueueEntry) -> bool:

@@ -22,19 +22,21 @@ from mailraft.accounts.queue.entries import (
     LOCAL_SUBMIT_KIND,
     SUBMIT_KIND,
     EntryRef,
+    NewEntry,
     now_ms,
 )
 from mailraft.accounts.submissions import batches, events, history, records, status, suppressions
 from mailraft.accounts.submissions.access import AccountAccess, call_store
 from mailraft.accounts.submissions.attachments import collect_chunks
 from mailraft.accounts.submissions.authorship import find_authorship
-from mailraft.accounts.submissions.composing import compose
+from mailraft.accounts.submissions.composing import compose, reads_stored_mail
 from mailraft.accounts.submissions.copies import mark_original
 from mailraft.accounts.submissions.counting import SendingAllowance, SendingCounter
 from mailraft.accounts.submissions.draft_envelopes import restore_envelope
 from mailraft.accounts.submissions.drafts import read_draft
 from mailraft.accounts.submissions.limits import DAY_MS, USAGE_DOCUMENT
 from mailraft.accounts.submissions.local_recipients import refuse_remote_recipients
+from mailraft.accounts.submissions.offloading import SMALL_BYTES, is_small_request, run_work
 from mailraft.accounts.submissions.preparing import PreparedMessage, prepare_message
 from mailraft.accounts.submissions.queueing import prepare_entry
 from mailraft.accounts.submissions.records import RecipientRecord, RecipientState, SubmissionRecord
@@ -64,7 +66,7 @@ CONCURRENT_SENDS_MAX: Final = 32  # This limit applies to each account.
 _YEAR_2000_MS: Final = 946_684_800_000
 _DATE_TOLERANCE_MS: Final = 300_000
 _HISTORY_PREFIXES: Final = (records.RECORDS_PREFIX, records.INDEX_PREFIX, batches.PREFIX)
-_T = TypeVar("_T")
+_T = TypeVar("_T", delivery_pb2.AppendMessagesResponse, document_pb2.WriteDocumentsResponse)
 
 
 class SubmittedEmail(NamedTuple):
@@ -77,14 +79,15 @@ class SubmittedEmail(NamedTuple):
 class Submitter:
     """Accepts the submissions of one gateway.
 
-    `notify` receives each new queue entry with its scheduled time, which is 0 for immediate mail.
+    `notify` receives each new queue entry with its scheduled time, which is 0 for immediate mail,
+    and with its documents if this attempt has written them.
     """
 
     def __init__(
         self,
         client: AsyncClient,
         resolver: AddressResolver,
-        notify: Callable[[EntryRef, int], None],
+        notify: Callable[[EntryRef, int, NewEntry | None], None],
         *,
         has_relay: bool,
     ) -> None:
@@ -119,9 +122,12 @@ class Submitter:
     ) -> pb.SendMessageResponse:
         access = await AccountAccess.open(self._client, request.account_id, request.write_options)
         await access.check_in_use()
-        # Measuring the request to spare a small one the thread would serialize all of it.
-        fingerprint = await asyncio.to_thread(_compute_fingerprint, request)
-        if repeated := await self._find_accepted(access, request, fingerprint):
+        compute = partial(_compute_fingerprint, request)
+        fingerprint = await run_work(compute, is_small=is_small_request())
+        # Few requests are retries. Those that are cheap to prepare are recognized by their write.
+        if not _is_cheap(request) and (
+            repeated := await self._find_accepted(access, request, fingerprint)
+        ):
             return repeated
         try:
             return await self._accept(access, request, fingerprint, scope, email)
@@ -145,7 +151,7 @@ class Submitter:
         if record.fingerprint != fingerprint or not await status.is_visible(access, record):
             raise errors.RequestIdReusedError
         if stored.ref is not None:
-            self._notify(stored.ref, record.send_at_ms)
+            self._notify(stored.ref, record.send_at_ms, None)
         submission = await status.describe(access, record)
         if submission.message_id and not record.has_state(RecipientState.CANCELLED):
             # After a rename, the ID of the original in the request can name another message.
@@ -254,9 +260,8 @@ class Submitter:
             )
             raw = await collect_chunks(chunks, ())
         is_redated = bool(send_at_ms or request.draft_id)
-        return await asyncio.to_thread(
-            prepare_message, raw, request, authorship, is_redated=is_redated
-        )
+        prepare = partial(prepare_message, raw, request, authorship, is_redated=is_redated)
+        return await run_work(prepare, is_small=is_small_request() and len(raw) <= SMALL_BYTES)
 
     async def _store(
         self,
@@ -300,19 +305,20 @@ class Submitter:
     ) -> pb.SendMessageResponse:
         options = await access.build_write_options(request.write_options)
 
-        async def write(changes: Sequence[DocumentChange]) -> pb.SendMessageResponse:
+        async def write(changes: Sequence[DocumentChange]) -> document_pb2.WriteDocumentsResponse:
             documents = document_pb2.WriteDocumentsRequest(
                 account_id=access.account_id,
                 request_id=request.request_id,
                 write_options=options,
                 changes=build_changes(changes),
             )
-            written = await call_store(access.store, documents)
-            return pb.SendMessageResponse(
-                state=written.state, served=written.served, submission=status.format_record(record)
-            )
+            written: document_pb2.WriteDocumentsResponse = await call_store(access.store, documents)
+            return written
 
-        return await self._commit(access, record, message, write)
+        response = await self._commit(access, record, message, write)
+        return pb.SendMessageResponse(
+            state=response.state, served=response.served, submission=status.format_record(record)
+        )
 
     def _uses_relay(self, access: AccountAccess) -> bool:
         return self._has_relay and not is_load_test_account(access.account_id)
@@ -351,8 +357,20 @@ class Submitter:
             else:
                 raise
             response = await counter.commit(access, record, write)
-        self._notify(ref, record.send_at_ms)
+        self._notify(ref, record.send_at_ms, _describe_new_entry(response, changes))
         return response
+
+
+def _describe_new_entry(
+    response: delivery_pb2.AppendMessagesResponse | document_pb2.WriteDocumentsResponse,
+    changes: Sequence[DocumentChange],
+) -> NewEntry | None:
+    if isinstance(response, delivery_pb2.AppendMessagesResponse):
+        etag = response.document_etag
+    else:
+        etag = response.etag
+    puts = {each.name: each for each in changes if isinstance(each, PutDocument)}
+    return NewEntry(etag, puts) if etag else None
 
 
 async def _write(
@@ -367,6 +385,12 @@ async def _write(
         if error.metadata.get("document") == USAGE_DOCUMENT:
             raise
         raise errors.OverloadedError("another attempt of this request is in progress") from None
+
+
+def _is_cheap(request: pb.SendMessageRequest) -> bool:
+    """Return whether a request is small, and contains its whole message."""
+    is_stored = request.draft_id or request.blob_id or reads_stored_mail(request.fields)
+    return is_small_request() and not is_stored
 
 
 def _check_request(request: pb.SendMessageRequest) -> None:

@@ -5,16 +5,17 @@ Equal input gives equal bytes, so that a retry is recognized. The sender is not 
 
 from __future__ import annotations
 
-import asyncio
 import hashlib
 import re
 from collections.abc import Sequence, Sized
 from dataclasses import dataclass
+from functools import partial
 from typing import Final
 
 from mailraft.accounts.submissions import originals
 from mailraft.accounts.submissions.attachments import check_size, load_attachments
 from mailraft.accounts.submissions.message_bytes import join_chunks
+from mailraft.accounts.submissions.offloading import is_small_request, run_work
 from mailraft.accounts.submissions.reply_recipients import NAME_MAX_CHARS, ReplyIdentity
 from mailraft.client import AsyncClient
 from mailraft.mime.compose import header
@@ -94,7 +95,8 @@ async def _compose(
         "from_address", EmailAddress(name=fields.from_address.name, email=email)
     )
     files = await load_attachments(mail, account_id, fields.attachments)
-    outline = await asyncio.to_thread(_build_outline, fields, files)
+    is_small = is_small_request() and not files and not fields.HasField("original")
+    outline = await run_work(partial(_build_outline, fields, files), is_small=is_small)
     if fields.HasField("reply"):
         identity = authorship.identity.with_addresses(author.address, authorship.address)
         await originals.add_reply(mail, account_id, fields.reply, outline, identity)
@@ -106,7 +108,7 @@ async def _compose(
         header.format_field("Message-ID", message_id),
         header.format_field("From", header.format_address(author)),
     ]
-    raw = await asyncio.to_thread(_format_message, first_fields, outline)
+    raw = await run_work(partial(_format_message, first_fields, outline), is_small=is_small)
     check_size(len(raw))
     return raw
 

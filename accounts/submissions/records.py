@@ -11,7 +11,7 @@ import hashlib
 import json
 import re
 from collections.abc import Collection, Mapping
-from dataclasses import asdict, dataclass, field, fields, replace
+from dataclasses import dataclass, field, fields, replace
 from typing import Any, Final
 
 from mailraft.accounts.queue.entries import now_ms
@@ -182,7 +182,8 @@ def build_put(record: SubmissionRecord) -> PutDocument:
 
     The feed does not report it. For a new status, use `events.build_status_put`.
     """
-    members = asdict(record)
+    members = _list_members(record)
+    members["recipients"] = [_list_members(each) for each in record.recipients]
     del members["etag"]
     for each in (members, *members["recipients"]):
         for name in _RARE_MEMBERS:
@@ -282,6 +283,11 @@ def _decode_recipient(stored: Mapping[str, Any]) -> RecipientRecord:
     members = _select_known(RecipientRecord, stored)
     members["state"] = RecipientState(members["state"])
     return RecipientRecord(**members)
+
+
+def _list_members(value: SubmissionRecord | RecipientRecord) -> dict[str, Any]:
+    # dataclasses.asdict would copy every value.
+    return {each.name: getattr(value, each.name) for each in fields(value)}
 
 
 def _select_known(

@@ -43,15 +43,17 @@ class SenderRules:
         A caller that has just read the account passes it as `account`.
         """
         table = await self._resolver.read_table()
-        users = {await self._find_enabled(account_id, account)}
+        account = await self._find_enabled(account_id, account)
+        users = {account.account_id}
         if record.delegate_id:
             # Otherwise a delegate would inherit the send-as rights that the account has elsewhere.
-            users.add(await self._find_enabled(record.delegate_id))
+            delegate = await self._find_enabled(record.delegate_id)
+            users.add(delegate.account_id)
         list_delegates = partial(list_delegated_senders, self._client)
         addresses = dict.fromkeys((*record.authors, record.sender))
         for address in addresses:
             try:
-                senders = await self._resolver.find_senders(address)
+                senders = await self._resolver.find_senders(address, known=account)
                 if not users.issubset(senders):  # Listing the delegates takes further reads.
                     senders = await self._resolver.find_senders(address, list_delegates)
                 has_bare_name = not all(MailAddress.parse(each).domain for each in senders)
@@ -109,8 +111,8 @@ class SenderRules:
             return True
         return not route.account_ids
 
-    async def _find_enabled(self, name: str, account: Account | None = None) -> str:
-        """Return the current ID of an account that may have been renamed since it sent the mail."""
+    async def _find_enabled(self, name: str, account: Account | None = None) -> Account:
+        """Return an account, which may have been renamed since it sent the mail."""
         account = account or await read_account(self._client, name)
         if account is None and (new_name := await self._resolver.find_login_account(name)):
             account = await read_account(self._client, new_name)
@@ -118,4 +120,4 @@ class SenderRules:
             raise errors.SenderNotAllowedError(f"the account {name} no longer exists")
         if account.disabled:
             raise errors.SenderNotAllowedError(f"the account {name} is disabled")
-        return account.account_id
+        return account

@@ -27,6 +27,13 @@ class DocumentCalls(ClientBase):
         Up to 512 names and 3 MiB are read at one account state. More take several calls, and
         `deadline_s` applies to each of them.
         """
+        found, _ = self._get_documents(account_id, names, args)
+        return found
+
+    def _get_documents(
+        self, account_id: str, names: Sequence[str], args: ReadArgs
+    ) -> tuple[dict[str, document_pb2.Document], int]:
+        """Return documents by name, and the time of the replica that has read the last ones."""
         pending = list(calls.require_list(names, "names"))
         found: dict[str, document_pb2.Document] = {}
         while True:
@@ -38,11 +45,11 @@ class DocumentCalls(ClientBase):
             except errors.UnimplementedError:
                 if self._may_have_documents(args):
                     raise
-                return found
+                return found, 0
             found.update((document.name, document) for document in response.documents)
             pending[: limits.DOCUMENTS_PER_CALL_MAX] = response.remaining_names
             if not pending:
-                return found
+                return found, response.time_ms
 
     def get_document_with_time(
         self, account_id: str, name: str, **args: Unpack[ReadArgs]

@@ -8,7 +8,7 @@ from typing import Final
 
 from mailraft.accounts.domains.suspension import DomainSuspendedError
 from mailraft.accounts.queue.entries import QueueEntry
-from mailraft.accounts.submissions.records import RecipientState, read_record
+from mailraft.accounts.submissions.records import RECORDS_PREFIX, RecipientState, decode_record
 from mailraft.client import errors
 from mailraft.gateway.common.metrics import GatewayMetrics
 from mailraft.gateway.outgoing.mail import OutgoingPolicy
@@ -21,6 +21,7 @@ from mailraft.gateway.outgoing.transmission import (
 )
 from mailraft.gateway.queue.claim import Claim
 from mailraft.gateway.queue.handler import Completion, PermanentError, QueuePolicy, TemporaryError
+from mailraft.v1.document_pb2 import Document
 from mailraft.wire.addresses import MailAddress
 
 # A user waits for this mail, so that of a dead gateway is found sooner than other entries.
@@ -57,7 +58,7 @@ class SubmissionHandler:
 
     async def handle(self, claim: Claim) -> Completion:
         """Send a submission to its pending recipients, and store the status of each."""
-        status = await self._read_status(claim)
+        status = await self._read_status(claim, claim.get_committed(_format_record_name(claim)))
         if status is None:
             raise PermanentError("the submission has no record")
         pending = status.record.list_pending()
@@ -101,11 +102,19 @@ class SubmissionHandler:
             return "the status was stored"
         return "a report was stored in the INBOX"
 
-    async def _read_status(self, claim: Claim) -> ReleaseStatus | None:
-        record = await read_record(claim.client, claim.ref.account_id, claim.ref.entry_id)
-        if record is None:
+    async def _read_status(
+        self, claim: Claim, document: Document | None = None
+    ) -> ReleaseStatus | None:
+        if document is None:
+            name = _format_record_name(claim)
+            document = (await claim.documents.read([name])).found.get(name)
+        if document is None:
             return None
-        return ReleaseStatus(claim, record, self._policy, self._metrics)
+        return ReleaseStatus(claim, decode_record(document), self._policy, self._metrics)
+
+
+def _format_record_name(claim: Claim) -> str:
+    return RECORDS_PREFIX + claim.ref.entry_id
 
 
 def _summarize(status: ReleaseStatus) -> str:

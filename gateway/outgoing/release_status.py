@@ -1,7 +1,8 @@
 """Stores the results of one attempt to release a submission.
 
 The record, and not the queue entry, says who still needs the mail. Its writes do not depend on the
-claim, so that even a gateway that has lost its claim records what it has sent.
+claim, so that even a gateway that has lost its claim records what it has sent. The last of them
+also removes the entry.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ from mailraft.accounts.retry import write_once
 from mailraft.accounts.submissions import events, records
 from mailraft.accounts.submissions.records import RecipientRecord, RecipientState, SubmissionRecord
 from mailraft.accounts.submissions.suppressions import SuppressedAddress, add_if_enabled
-from mailraft.client import ChangeCause, NewMessage, errors
+from mailraft.client import ChangeCause, DocumentChange, NewMessage, errors
 from mailraft.gateway.common.metrics import GatewayMetrics
 from mailraft.gateway.outgoing.failure_report import compose_failure_report
 from mailraft.gateway.outgoing.mail import IncomingMail, OutgoingPolicy
@@ -116,11 +117,26 @@ class ReleaseStatus(AttemptResults):
             )
             self.record = record
         else:
-            etag = await write_once(client.write_documents, account_id, changes)
+            etag = await self._write(changes, is_final=not record.is_pending)
             self.record = replace(record, etag=etag)
             self._is_current = True
         for each in applied:
             self._metrics.submission_recipients.labels(each.state.value).inc()
+
+    async def _write(self, changes: Sequence[DocumentChange], *, is_final: bool) -> str:
+        """Store the record and return its etag. A final record also removes the queue entry."""
+        etag = ""
+
+        async def write(removal: Sequence[DocumentChange]) -> None:
+            nonlocal etag
+            etag = await self.claim.documents.write([*changes, *removal])
+
+        if is_final:
+            with suppress(ClaimLostError):  # The record is also stored if the entry is gone.
+                await self.claim.remove(write)
+        if not etag:
+            await write(())
+        return etag
 
     async def _compose_report(self, failures: Sequence[RecipientRecord]) -> bytes:
         beginning = b""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 import random
 import re
 import time
@@ -14,12 +15,14 @@ from typing import Final, Literal, NamedTuple
 
 from mailraft.accounts.queue.entries import (
     EntryRef,
+    NewEntry,
     QueueEntry,
     get_expire_time_ms,
     get_send_time_ms,
     now_ms,
 )
-from mailraft.client import AsyncClient, Consistency, UpdateDocument, errors
+from mailraft.accounts.shared_calls import SharedDocuments, SharedDocumentsTable
+from mailraft.client import AsyncClient, UpdateDocument, errors
 from mailraft.gateway.common.metrics import GatewayMetrics
 from mailraft.gateway.queue.claim import Claim, ClaimLostError, MissingChunkError
 from mailraft.gateway.queue.handler import (
@@ -37,6 +40,7 @@ log = logging.getLogger(__name__)
 _DETAIL_MAX_CHARS: Final = 500
 _REMOVAL_RETRY_S: Final = 0.5
 _OVERDUE_MAX_MS: Final = 3_600_000
+_STORE_TIME_MAX_AGE_S: Final = 10.0
 _LOCAL_PART = re.compile(r'(?:"[^"]*"|[^\s<@]+)@')
 
 
@@ -90,15 +94,20 @@ class EntryProcessor:
         log_name: Callable[[str], str],
     ) -> None:
         self._log_name = log_name
-        self._client, self._handler, self._policy, self._metrics = client, handler, policy, metrics
+        self._documents = SharedDocumentsTable(client)
+        self._handler = handler
+        self._policy = policy
+        self._metrics = metrics
+        self._store_ms = 0  # The store's clock showed this at the monotonic time `_store_read_s`.
+        self._store_read_s = -math.inf
 
-    async def process(self, ref: EntryRef) -> Outcome | None:
+    async def process(self, ref: EntryRef, new_entry: NewEntry | None = None) -> Outcome | None:
         """Make one attempt. Return None if the entry is gone, or if another gateway was faster.
 
         Raises NotDueError if the entry is scheduled, deferred or claimed.
         """
         try:
-            claim = await self._acquire(ref)
+            claim = await self._acquire(ref, new_entry)
         except (ClaimLostError, errors.AccountNotFoundError):
             return None
         if claim is None:
@@ -116,9 +125,15 @@ class EntryProcessor:
             await self._record(claim, outcome)
         return outcome
 
-    async def _acquire(self, ref: EntryRef) -> Claim | None:
-        client = self._client.for_incarnation(ref.account_id, ref.incarnation)
-        document, clock_lead_ms = await self._read(client, ref)
+    async def _acquire(self, ref: EntryRef, new_entry: NewEntry | None) -> Claim | None:
+        documents = self._documents.open(ref.account_id, ref.incarnation)
+        if time.monotonic() - self._store_read_s > _STORE_TIME_MAX_AGE_S:
+            new_entry = None  # Only a read shows the store's clock.
+        if new_entry is None:
+            document = await self._read(documents, ref)
+        else:
+            document = new_entry.get_document(ref.name)
+        clock_lead_ms = self._compute_clock_lead_ms()
         if document is None or not document.due_time_ms:  # A rename holds its copies in this way.
             return None
         if document.due_time_ms > now_ms():
@@ -131,7 +146,7 @@ class EntryProcessor:
             # Otherwise it would stay at the head of every listing.
             due_ms = now_ms() + round(self._policy.backoff_max_s * 1000)
             change = UpdateDocument(ref.name, due_time_ms=due_ms, if_etag=document.etag)
-            await client.write_documents(ref.account_id, [change])
+            await documents.client.write_documents(ref.account_id, [change])
             return None
         time_ms = now_ms() - clock_lead_ms
         # The due time of new mail comes from a gateway's clock, and means "at once".
@@ -140,7 +155,13 @@ class EntryProcessor:
             raise NotDueError(earliest_ms + clock_lead_ms)
         entry = _exclude_clock_jumps(entry, document.due_time_ms, time_ms)
         claim = Claim(
-            client, ref, entry, document.etag, self._policy.claim_s, clock_lead_ms=clock_lead_ms
+            documents,
+            ref,
+            entry,
+            document.etag,
+            self._policy.claim_s,
+            clock_lead_ms=clock_lead_ms,
+            new_entry=new_entry,
         )
         await claim.renew()
         if claim.is_takeover:
@@ -152,18 +173,18 @@ class EntryProcessor:
             log.warning("%s: repeating an attempt whose outcome is unknown", ref.entry_id)
         return claim
 
-    async def _read(self, client: AsyncClient, ref: EntryRef) -> tuple[Document | None, int]:
-        """Return the document of an entry, and how far this gateway's clock is ahead."""
-        level = Consistency.LEASE
-        if not self._policy.checks_store_clock:
-            found = await client.get_documents(ref.account_id, [ref.name], consistency=level)
-            return found.get(ref.name), 0
-        document, store_ms = await client.get_document_with_time(
-            ref.account_id, ref.name, consistency=level
-        )
-        if not store_ms:
-            return document, 0
-        return document, max(now_ms() - store_ms, 0)
+    async def _read(self, documents: SharedDocuments, ref: EntryRef) -> Document | None:
+        """Return the document of an entry, and note the time of the store."""
+        found, self._store_ms = await documents.read([ref.name])
+        self._store_read_s = time.monotonic()
+        return found.get(ref.name)
+
+    def _compute_clock_lead_ms(self) -> int:
+        """Return how far this gateway's clock is ahead of the store's."""
+        if not self._policy.checks_store_clock or not self._store_ms:
+            return 0
+        elapsed_ms = round((time.monotonic() - self._store_read_s) * 1000)
+        return max(now_ms() - self._store_ms - elapsed_ms, 0)
 
     async def _run_handler(self, claim: Claim) -> Outcome:
         try:

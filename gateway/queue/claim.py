@@ -12,14 +12,23 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
 from dataclasses import replace
 from typing import Final
 
-from mailraft.accounts.queue.entries import EntryRef, QueueEntry, build_removal, generate_id, now_ms
-from mailraft.accounts.retry import write_once
-from mailraft.client import AsyncClient, Consistency, DocumentChange, PutDocument, errors
+from mailraft.accounts.queue.entries import (
+    EntryRef,
+    NewEntry,
+    QueueEntry,
+    build_removal,
+    generate_id,
+    now_ms,
+)
+from mailraft.accounts.shared_calls import SharedDocuments
+from mailraft.client import Consistency, DocumentChange, PutDocument, errors
+from mailraft.v1.document_pb2 import Document
 
 log = logging.getLogger(__name__)
 
 _CONFLICTS_MAX: Final = 8
 _RENEWALS_PER_CLAIM: Final = 4
+_SHARED_READ_MAX_BYTES: Final = 64 * 1024  # A larger payload would delay the reads of other mail.
 
 
 class ClaimLostError(Exception):
@@ -38,15 +47,19 @@ class Claim:
 
     def __init__(
         self,
-        client: AsyncClient,
+        documents: SharedDocuments,
         ref: EntryRef,
         entry: QueueEntry,
         etag: str,
         duration_s: float,
         *,
         clock_lead_ms: int = 0,
+        new_entry: NewEntry | None = None,
     ) -> None:
-        self.client, self.ref = client, ref
+        self.documents = documents
+        self.client = documents.client
+        self.ref = ref
+        self._new_entry = new_entry
         self._clock_lead_ms = clock_lead_ms
         self.is_takeover = bool(entry.claim)
         self.entry = replace(entry, claim=generate_id(), attempts=entry.attempts + 1)
@@ -89,17 +102,27 @@ class Claim:
         if self.read_clock_ms() > self._end_ms - self._duration_ms // _RENEWALS_PER_CLAIM:
             raise ClaimLostError("the claim could not be renewed")
 
+    def get_committed(self, name: str) -> Document | None:
+        """Return a document as it was committed with the entry, if this gateway still knows it."""
+        return None if self._new_entry is None else self._new_entry.get_document(name)
+
     async def read_chunks(self) -> AsyncGenerator[bytes, None]:
         """Yield the payload in chunks of at most 1 MiB."""
         for index in range(self.entry.chunks):
             name = self.ref.get_chunk_name(index)
-            found = await self.client.get_documents(
-                self.ref.account_id, [name], consistency=Consistency.LEASE
-            )
-            if name not in found:
+            chunk = self.get_committed(name) or await self._read_chunk(name)
+            if chunk is None:
                 await self.renew()  # This raises ClaimLostError if the entry was deleted.
                 raise MissingChunkError(f"the document {name} is missing")
-            yield found[name].content
+            yield chunk.content
+
+    async def _read_chunk(self, name: str) -> Document | None:
+        if self.entry.size_bytes <= _SHARED_READ_MAX_BYTES:
+            return (await self.documents.read([name])).found.get(name)
+        found = await self.client.get_documents(
+            self.ref.account_id, [name], consistency=Consistency.LEASE
+        )
+        return found.get(name)
 
     async def release(self, delay_s: float, error: str) -> None:
         """End the claim, and make the entry due after a delay.
@@ -124,20 +147,17 @@ class Claim:
         async def delete() -> None:
             if not self._is_removed:
                 changes = build_removal(self.ref, self.entry.chunks, self._etag)
-                await (write or self._write)(changes)
+                await (write or self.documents.write)(changes)
                 self._is_removed = True
 
         await self._retry_conflicts(delete, lambda stored: stored.nonce == self.entry.nonce)
-
-    async def _write(self, changes: Sequence[DocumentChange]) -> str:
-        return await write_once(self.client.write_documents, self.ref.account_id, changes)
 
     async def _put(self, entry: QueueEntry, due_ms: int) -> None:
         async def put() -> None:
             change = PutDocument(
                 self.ref.name, entry.encode(), due_time_ms=due_ms, if_etag=self._etag
             )
-            self._etag = await self._write([change])
+            self._etag = await self.documents.write([change])
 
         await self._retry_conflicts(put, lambda stored: stored.claim == self.entry.claim)
 

@@ -12,7 +12,7 @@ import random
 from contextlib import aclosing, suppress
 from typing import Final
 
-from mailraft.accounts.queue.entries import PREFIX, EntryRef, list_shards, now_ms
+from mailraft.accounts.queue.entries import PREFIX, EntryRef, NewEntry, list_shards, now_ms
 from mailraft.client import AsyncClient, Consistency, errors
 from mailraft.common.background import BackgroundTask, OnFailure
 from mailraft.common.process_tasks import start_task
@@ -29,6 +29,8 @@ PAGE_SIZE: Final = 256
 LISTED_PER_SHARD_MAX: Final = 30_000
 LISTED_PER_S_MAX: Final = 500.0  # A long backlog is listed less often.
 TIMERS_MAX: Final = 10_000
+NEW_ENTRIES_MAX: Final = 128  # The documents of further waiting entries are read again.
+NEW_ENTRY_MAX_BYTES: Final = 64 * 1024
 LOOKAHEAD_INTERVALS: Final = 2
 POLL_DEADLINE_S: Final = 3.0
 SHARDS_PER_STEP: Final = 8
@@ -52,6 +54,7 @@ class QueueRunner:
         self._timers: dict[EntryRef, asyncio.TimerHandle] = {}
         self._interval_s = policy.poll_interval_s
         self._known: set[EntryRef] = set()  # These entries are waiting or being processed.
+        self._new_entries: dict[EntryRef, NewEntry] = {}
         self._tasks: list[asyncio.Task[None]] = []
         self._attempts: set[asyncio.Task[float]] = set()
         self._attempt_count = 0
@@ -87,7 +90,7 @@ class QueueRunner:
         for timer in self._timers.values():
             timer.cancel()
 
-    def offer(self, ref: EntryRef, due_ms: int = 0) -> None:
+    def offer(self, ref: EntryRef, due_ms: int = 0, new_entry: NewEntry | None = None) -> None:
         """Process an entry from `due_ms` on, or leave it to a poll if too many are waiting."""
         if timer := self._timers.pop(ref, None):
             timer.cancel()
@@ -98,8 +101,15 @@ class QueueRunner:
         elif ref not in self._known:
             if self._waiting.put(ref):
                 self._known.add(ref)
+                if new_entry is not None:
+                    self._remember(ref, new_entry)
             else:
                 self._has_more = True
+
+    def _remember(self, ref: EntryRef, new_entry: NewEntry) -> None:
+        size_bytes = sum(len(each.content) for each in new_entry.documents.values())
+        if size_bytes <= NEW_ENTRY_MAX_BYTES and len(self._new_entries) < NEW_ENTRIES_MAX:
+            self._new_entries[ref] = new_entry
 
     def _compute_horizon_ms(self) -> int:
         """Return the due time beyond which a later poll finds an entry early enough."""
@@ -115,7 +125,7 @@ class QueueRunner:
     async def _attempt(self, ref: EntryRef) -> float:
         """Process one entry, and return how long the worker has to pause."""
         try:
-            outcome = await self._processor.process(ref)
+            outcome = await self._processor.process(ref, self._new_entries.pop(ref, None))
         except NotDueError as error:
             # The entry still counts as being processed until this method has returned.
             asyncio.get_running_loop().call_soon(self.offer, ref, error.due_ms)

@@ -12,7 +12,14 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Final
 
-from mailraft.accounts.queue.entries import CHUNK_BYTES, EntryRef, build_entry, generate_id, now_ms
+from mailraft.accounts.queue.entries import (
+    CHUNK_BYTES,
+    EntryRef,
+    NewEntry,
+    build_entry,
+    generate_id,
+    now_ms,
+)
 from mailraft.accounts.retry import write_once
 from mailraft.client import (
     AsyncClient,
@@ -117,10 +124,10 @@ class WorkQueue:
             change = PutDocument(name, content, expire_time_ms=now_ms() + STAGED_LIFETIME_MS)
             return await write_once(client.write_documents, ref.account_id, [change])
 
-    def notify(self, ref: EntryRef, due_ms: int = 0) -> None:
+    def notify(self, ref: EntryRef, due_ms: int = 0, new_entry: NewEntry | None = None) -> None:
         """Start on a committed entry at `due_ms`, without waiting for a poll."""
         if runner := self._runners.get(ref.kind):
-            runner.offer(ref, due_ms)
+            runner.offer(ref, due_ms, new_entry)
 
     async def discard(self, prepared: PreparedEntry) -> None:
         """Free the staged chunks of an entry early.

@@ -55,6 +55,7 @@ from mailraft.router.core.methods import (
     Route,
     get_batched_method,
     is_small_mutation,
+    is_submission,
 )
 from mailraft.router.core.placeholder_map import make_placeholder_map
 from mailraft.router.core.recipients import ShardDelivery, check_delivery_counts, split_by_shard
@@ -69,6 +70,8 @@ from mailraft.wire.server import access
 STREAM_START_S = 10.0
 # A request larger than this is never batched.
 SMALL_REQUEST_MAX_BYTES = 64 * 1024
+# An append may wait for merges of threads, so submissions share no batch with other mutations.
+_SUBMISSION_BATCH_KEY = -1_000
 
 Result = TypeVar("Result")
 SendAttempt = Callable[[AttemptPlan], Coroutine[Any, Any, Result]]
@@ -379,6 +382,8 @@ class Dispatcher:
         replace_unsupported_level(request, topology, self._capabilities)
         destination = self._find_destination(topology, method, request)
         level = encode_request_level(request)
+        if method.mutation and is_submission(request):
+            level += _SUBMISSION_BATCH_KEY
         size_bytes = request.ByteSize()
         is_batched = (
             (

@@ -12,7 +12,7 @@ from google.protobuf.message import Message
 
 from mailraft.v1 import batch_pb2, cluster_pb2, common_pb2, delivery_pb2
 from mailraft.v1.options_pb2 import MethodPolicy
-from mailraft.wire import method_policies
+from mailraft.wire import method_policies, submissions
 
 
 class Route(enum.Enum):
@@ -46,8 +46,8 @@ SMALL_CHANGE_MAX = 16
 _STRICT_READS = ("CheckPassword", "GetAlias", "ListAliases", "LookUpName", "WaitCommitted")
 # Gateways make these short calls for logins, Sieve, the queue, bounces and APPEND. Only
 # AppendMessages has a batch item, but it may wait for merges of threads, and a denied change of a
-# document would fail its whole batch. Long calls do not qualify, because a tunnel cannot cancel one
-# of its calls.
+# document would fail its whole batch. Only submissions use it, in batches of their own. Long calls
+# do not qualify, because a tunnel cannot cancel one of its calls.
 TUNNELED_METHODS = frozenset(
     {
         "AppendMessages",
@@ -153,12 +153,30 @@ def is_small_mutation(method: ApiMethod, request: Message) -> bool:
     """
     if not method.is_batchable_mutation:
         return False
+    if is_submission(request):
+        return True
     selector = getattr(request, "messages", None)
     if not isinstance(selector, common_pb2.MessageSelector):
         return False
     if selector.HasField("uid_set"):
         return _is_small_uid_set(selector.uid_set)
     return selector.HasField("ids") and len(selector.ids.ids) <= SMALL_CHANGE_MAX
+
+
+def is_submission(request: Message) -> bool:
+    """Return True for the append with which a gateway accepts a message for sending.
+
+    Without a principal, all such appends of a client are allowed or denied alike.
+    """
+    return (
+        isinstance(request, delivery_pb2.AppendMessagesRequest)
+        and len(request.messages) == 1
+        and not request.write_options.HasField("principal")
+        and not request.messages[0].blob_id
+        and any(
+            each.name.startswith(submissions.QUEUE_PREFIXES) for each in request.document_changes
+        )
+    )
 
 
 def _is_small_uid_set(uid_set: common_pb2.UidSet) -> bool:

@@ -288,8 +288,8 @@ def attempts(user, monkeypatch):
     statuses = asyncio.Queue()
     process = EntryProcessor.process
 
-    async def record(processor, ref):
-        outcome = await process(processor, ref)
+    async def record(processor, ref, *arguments):
+        outcome = await process(processor, ref, *arguments)
         if outcome is not None and ref.account_id == user.name:
             statuses.put_nowait(outcome.status)
         return outcome
@@ -311,13 +311,12 @@ async def test_redirect_through_the_queue(user, attempts):
 
 
 async def test_send_message(user, attempts):
-    """A submission and its transfer to the relay stay within an upper bound."""
+    """A submission is accepted, claimed and finished with one log entry each."""
 
     async def send(_):
         await user.service.send(user.name, to=["zoe@remote.test"], text="Hello.")
         assert await attempts.get() == "done"
 
-    cost = await user.measure(send)
-    assert 1 <= cost.entries <= 4
-    assert len(cost.batched.split()) + len(cost.tunneled.split()) <= 14
-    assert not cost.separate
+    batched = "AppendMessages GetAccount GetAccount"
+    tunneled = "GetDocuments WriteDocuments WriteDocuments"
+    check_cost(await user.measure(send), Cost(3, batched, tunneled))

@@ -16,6 +16,7 @@ from mailraft.accounts.addresses.resolver import AddressResolver
 from mailraft.accounts.domains.records import DomainRecord
 from mailraft.accounts.domains.table import DomainTable
 from mailraft.accounts.queue import admin
+from mailraft.accounts.shared_calls import SharedDocuments
 from mailraft.accounts.submissions.senders import SenderRules
 from mailraft.client import AsyncClient, PutDocument, errors
 from mailraft.gateway.common.metrics import GatewayMetrics
@@ -334,7 +335,7 @@ async def test_lost_response_to_a_renewal_keeps_the_claim(
     """A gateway recognizes its own claim although it has an outdated etag."""
     await site.enqueue()
     [listed] = await site.list_entries()
-    claim = Claim(partitioned, listed.ref, listed.entry, listed.etag, 60)
+    claim = Claim(SharedDocuments(partitioned, "alice"), listed.ref, listed.entry, listed.etag, 60)
     partitioned.lost_responses.append(True)
     with pytest.raises(errors.UnavailableError):
         await claim.renew()
