@@ -20,6 +20,7 @@ from mailraft.accounts.domains.table import AddressOverrides
 from mailraft.accounts.queue.entries import MOVE_KIND
 from mailraft.accounts.shares.senders import list_delegated_senders
 from mailraft.accounts.submissions.acceptance import Submitter
+from mailraft.accounts.submissions.limiter import SendingLimiter
 from mailraft.accounts.submissions.senders import SenderRules
 from mailraft.client import AsyncClient, MailraftError
 from mailraft.common.background import BackgroundTask, OnFailure
@@ -63,6 +64,7 @@ from mailraft.gateway.pop3.server import Pop3Server
 from mailraft.gateway.pop3.settings import Pop3Options
 from mailraft.gateway.postfix.maps import SocketmapServer
 from mailraft.gateway.postfix.sasl import SaslServer
+from mailraft.gateway.postfix.sending_limit import SendingLimitPolicy
 from mailraft.gateway.queue.handler import QueuePolicy
 from mailraft.gateway.queue.service import WorkQueue
 from mailraft.gateway.quota.policy import OVER_QUOTA_ACTION, QuotaPolicyServer
@@ -214,7 +216,10 @@ class Gateway:
         self._queue.register(MOVE_KIND, PendingMoveHandler(mail), QueuePolicy())
         outgoing = options.outgoing or OutgoingPolicy(options.name)
         self._outbox = Outbox(self._queue, self._spools, outgoing, options.smtp_relay)
-        self._filter = MailFilter(mail, self._filtering, self._outbox, self._spools, self._metrics)
+        self._limiter = SendingLimiter(mail)
+        self._filter = MailFilter(
+            mail, self._filtering, self._outbox, self._spools, self._metrics, self._limiter
+        )
 
     async def start(self) -> Mapping[str, str]:
         """Open the configured listeners, and return the address of each by listener name.
@@ -292,6 +297,7 @@ class Gateway:
             delivery=local_delivery,
             admission=self._admission,
         )
+        sending_limit = SendingLimitPolicy(self._limiter, addresses, self._metrics, self._admission)
         policy = QuotaPolicyServer(
             addresses,
             options.over_quota_action,
@@ -299,6 +305,7 @@ class Gateway:
             grace=options.quota_grace,
             is_grace_enabled=partial(is_grace_enabled, self._client),
             admission=self._admission,
+            limit_sending=sending_limit.decide,
         )
         pop3 = Pop3Server(
             self._client,

@@ -69,6 +69,7 @@ from mailraft.node.common.interfaces import (
     StateMachine,
 )
 from mailraft.node.common.leader_zones import list_preferred_nodes
+from mailraft.node.common.limited_accounts import LimitedAccounts
 from mailraft.node.common.metrics import NodeMetrics
 from mailraft.node.common.throttle import BackgroundBudget, Throttle
 from mailraft.node.consensus.host import RaftHost
@@ -455,6 +456,7 @@ class NodeServer:
         page_cache = pages.PageCache(options.page_cache_bytes)
         options.registry.register(page_cache)
         options.registry.register(self._voting)
+        limited_accounts = LimitedAccounts()
         health_service = await services.register(
             server,
             self,
@@ -466,9 +468,10 @@ class NodeServer:
             index=self.search_index,
             pages=page_cache,
             query_cache=self._open_query_index(),
+            limited_accounts=limited_accounts,
         )
         cold = self._add_cold_storage_service(server)
-        peers = self._add_node_services(server, cold)
+        peers = self._add_node_services(server, cold, limited_accounts)
         if add_internal is not None:
             add_internal(server)
         if options.peer_address is not None:
@@ -721,7 +724,9 @@ class NodeServer:
         options.registry.register(ColdStateCollector(state))
         return state
 
-    def _add_node_services(self, server: grpc.aio.Server, cold: ColdState) -> PeerService:
+    def _add_node_services(
+        self, server: grpc.aio.Server, cold: ColdState, limited_accounts: LimitedAccounts
+    ) -> PeerService:
         """Register the internal services that peers, operators and the controller call."""
         view, runtime, options = self.cluster, self._runtime, self._options
         peers = PeerService(
@@ -752,6 +757,7 @@ class NodeServer:
             disk_device=options.data_dir.stat().st_dev,
             last_backup=last_backup,
             backup_status=backup_status,
+            limited_accounts=limited_accounts,
         )
         audit = AuditService(self._store, self._scrub, self._repairs, self.budget, self.pack_scrub)
         packs = PackService(

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 
 @dataclass(frozen=True, slots=True)
@@ -26,10 +26,14 @@ class Store:
 
 @dataclass(frozen=True, slots=True)
 class Redirect:
-    """Forward the message to an address. `header` has the same meaning as in `Store`."""
+    """Forward the message to an address. `header` has the same meaning as in `Store`.
+
+    `script_index` is the position, among the scripts of the run, of the one that has asked for it.
+    """
 
     address: str
     header: bytes | None = None
+    script_index: int = field(default=0, compare=False)
 
 
 @dataclass(frozen=True, slots=True)

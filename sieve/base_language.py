@@ -40,7 +40,7 @@ def _compile_redirect(call: Call) -> Statement:
     cancels_keep = not call.has(COPY_TAG.name)
 
     def redirect(runtime: SieveRuntime) -> None:
-        action = Redirect(get_address(runtime), runtime.snapshot_header())
+        action = Redirect(get_address(runtime), runtime.snapshot_header(), runtime.script_index)
         runtime.actions.add(action, cancels_keep=cancels_keep)
 
     return redirect

@@ -66,7 +66,8 @@ def run(scripts: Iterable[Script], message: Message, context: Context) -> Result
     This function changes none of its arguments, and passes on any exception of a lookup.
     """
     runtime = SieveRuntime(message, context)
-    for script in scripts:
+    for index, script in enumerate(scripts):
+        runtime.script_index = index
         try:
             runtime.execute(script)
             flags, header = get_default_flags(runtime), runtime.snapshot_header()

@@ -66,6 +66,7 @@ class SieveRuntime:
         # The internal variable of imap4flags. As in Pigeonhole, later scripts inherit it.
         self.flags = context.initial_flags
         self.top_level_script: Script | None = None
+        self.script_index = 0  # This is the position of that script in the sequence.
         # The state of each extension, under its capability. It lasts for one top-level script.
         self.extension_state: dict[str, Any] = {}
         self.global_variables: dict[str, str] = {}

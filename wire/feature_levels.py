@@ -157,6 +157,8 @@ RESERVED_COLLECTIONS = 7
 SUBMISSION_EVENTS = 7
 # Gateways keep suppression lists, and mail can expire, be cancelled late and have no Sent copy.
 SENDING_OPTIONS = 7
+# The sending limits of the cluster can apply to SMTP submission and to redirects.
+SHARED_SENDING_LIMITS = 7
 # This table maps each feature level to the release that introduced it.
 VERSIONS = MappingProxyType(
     {1: "0.2.0", 2: "0.3.0", 3: "0.4.0", 4: "0.5.0", 5: "0.6.0", 6: "0.7.0", 7: "0.8.0"}
@@ -203,6 +205,8 @@ GATED: Mapping[str, int] = MappingProxyType(
         "mailraft.v1.Settings.send_recipients_per_day": SUBMISSIONS,
         "mailraft.v1.LevelPolicy.send_recipients_per_hour": SUBMISSIONS,
         "mailraft.v1.LevelPolicy.send_recipients_per_day": SUBMISSIONS,
+        "mailraft.v1.Settings.send_limits_all_mail": SHARED_SENDING_LIMITS,
+        "mailraft.v1.LevelPolicy.send_limits_all_mail": SHARED_SENDING_LIMITS,
         "mailraft.internal.v1.Command.expire_messages": EXPIRY,
         "mailraft.internal.v1.DoChore.keep_recoverable": EXPIRY,
         "mailraft.internal.v1.UpdateMailbox.record_role_change": EXPIRY,
@@ -428,6 +432,7 @@ UNGATED: Mapping[str, str] = MappingProxyType(
         "mailraft.internal.v1.ReportResponse.last_backup_time_ms": "it is only displayed",
         "mailraft.internal.v1.BackupService.RecordStatus": "the status only raises alarms",
         "mailraft.internal.v1.ReportResponse.backup_status": "it only raises alarms",
+        "mailraft.internal.v1.ReportResponse.limited_accounts": "it only raises an alarm",
         "mailraft.internal.v1.RenewStoreTokenResponse.time_ms": (
             "without it, a backup is dated by the backup host"
         ),

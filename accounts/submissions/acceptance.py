@@ -34,6 +34,7 @@ from mailraft.accounts.submissions.copies import mark_original
 from mailraft.accounts.submissions.counting import SendingAllowance, SendingCounter
 from mailraft.accounts.submissions.draft_envelopes import restore_envelope
 from mailraft.accounts.submissions.drafts import read_draft
+from mailraft.accounts.submissions.limiter import SendingLimiter
 from mailraft.accounts.submissions.limits import DAY_MS, USAGE_DOCUMENT
 from mailraft.accounts.submissions.local_recipients import refuse_remote_recipients
 from mailraft.accounts.submissions.offloading import SMALL_BYTES, is_small_request, run_work
@@ -94,6 +95,7 @@ class Submitter:
         self._client = client
         self._resolver = resolver
         self._notify = notify
+        self._limiter = SendingLimiter(client)
         self._has_relay = has_relay
         self._slots: WeakValueDictionary[str, asyncio.Semaphore] = WeakValueDictionary()
         self._counters: WeakValueDictionary[tuple[str, str], SendingCounter] = WeakValueDictionary()
@@ -133,10 +135,11 @@ class Submitter:
             return await self._accept(access, request, fingerprint, scope, email)
         except errors.CommitUnknownError:
             raise
-        except errors.MailraftError:
+        except errors.MailraftError as error:
             # A concurrent attempt may have expunged the draft, or have used up a limit.
             if repeated := await self._find_accepted(access, request, fingerprint):
                 return repeated
+            await self._limiter.observe_refusal(access.account_id, error)
             raise
 
     async def _find_accepted(

@@ -20,7 +20,12 @@ from mailraft.accounts.queue.entries import now_ms
 from mailraft.accounts.retry import is_definite_failure
 from mailraft.accounts.submissions import history, records
 from mailraft.accounts.submissions.access import AccountAccess
-from mailraft.accounts.submissions.limits import USAGE_DOCUMENT, SendingLimits, SendingUsage
+from mailraft.accounts.submissions.limits import (
+    USAGE_DOCUMENT,
+    SendingLimits,
+    SendingUsage,
+    choose_counting_time_ms,
+)
 from mailraft.client import Consistency, PutDocument, errors
 from mailraft.v1.cluster_pb2 import LevelPolicy
 from mailraft.v1.document_pb2 import Document
@@ -47,7 +52,7 @@ class SendingAllowance:
         self._account = access.account
         self._floor = found.get(FLOOR_DOCUMENT)
         self._limits = SendingLimits.decode(found.get(LIMITS_DOCUMENT)).resolve(policy)
-        self.time_ms = now_ms()
+        self.time_ms = choose_counting_time_ms(found.get(USAGE_DOCUMENT), now_ms())
         self._usage = SendingUsage(found.get(USAGE_DOCUMENT), self.time_ms)
         self._recipients = 0
 

@@ -2,6 +2,9 @@
 
 The counts are one document, which changes only on the condition of its etag. The limits therefore
 hold with any number of gateways.
+
+The API and JMAP are always limited. SMTP submission and redirects were unlimited up to 0.7.0, so
+only a limit that an administrator has set since then applies to them.
 """
 
 from __future__ import annotations
@@ -17,9 +20,11 @@ from mailraft.client import AsyncClient, Consistency, PutDocument, errors
 from mailraft.v1.cluster_pb2 import LevelPolicy
 from mailraft.v1.document_pb2 import Document
 from mailraft.wire import feature_levels, submissions
+from mailraft.wire.limits import REQUEST_ID_WINDOW_MS
 from mailraft.wire.submissions import LIMITS_DOCUMENT
 
 USAGE_DOCUMENT: Final = f"{submissions.PREFIX}usage"
+WINDOW_KEY: Final = "sending_window_ms"  # In an error, this names the limit that was exceeded.
 _MINUTE_MS: Final = 60_000
 HOUR_MS: Final = 60 * _MINUTE_MS
 DAY_MS: Final = 24 * HOUR_MS
@@ -31,12 +36,35 @@ class SendingLimits:
 
     per_hour: int | None = None
     per_day: int | None = None
+    for_all_mail: bool = False  # This is false in the limits that 0.7.0 has stored.
 
     @classmethod
     def decode(cls, document: Document | None) -> SendingLimits:
         """Return the limits in an account's document, which may be absent."""
         stored = json.loads(document.content) if document else {}
-        return cls(stored.get("per_hour"), stored.get("per_day"))
+        return cls(stored.get("per_hour"), stored.get("per_day"), stored.get("for_all_mail", False))
+
+    def change(self, changes: dict[str, int | None]) -> SendingLimits:
+        """Return the limits after an administrator has set or removed some of them."""
+        return SendingLimits(
+            changes.get("per_hour", self.per_hour),
+            changes.get("per_day", self.per_day),
+            self.for_all_mail or any(each is not None for each in changes.values()),
+        )
+
+    def resolve_for_all_mail(self, policy: LevelPolicy) -> dict[int, int]:
+        """Return those limits in effect that also apply to SMTP submission and to redirects."""
+        windows = (
+            (HOUR_MS, self.per_hour, policy.send_recipients_per_hour),
+            (DAY_MS, self.per_day, policy.send_recipients_per_day),
+        )
+        result = {}
+        for window_ms, own_limit, cluster_limit in windows:
+            if own_limit is not None and (self.for_all_mail or policy.send_limits_all_mail):
+                result[window_ms] = own_limit
+            elif cluster_limit and policy.send_limits_all_mail:
+                result[window_ms] = cluster_limit
+        return result
 
     def resolve(self, policy: LevelPolicy) -> dict[int, int]:
         """Return the limits that are in effect, by the length of their window."""
@@ -74,7 +102,7 @@ class SendingUsage:
             if recipients > limit:
                 raise errors.LimitReachedError(
                     f"{_describe(window_ms, limit)}, but the message has {recipients}",
-                    metadata={"limit": "recipients", "max": str(limit)},
+                    metadata={"limit": "recipients", "max": str(limit), WINDOW_KEY: str(window_ms)},
                 )
         wait_ms, window_ms = max(
             (self._compute_wait_ms(each, limit - recipients), each)
@@ -86,6 +114,7 @@ class SendingUsage:
                 f"{math.ceil(wait_ms / _MINUTE_MS)} min, or raise the limit with "
                 "`mailraft account sending-limits`",
                 retry_after_ms=wait_ms,
+                metadata={WINDOW_KEY: str(window_ms)},
             )
 
     def build_put(self, recipients: int) -> PutDocument:
@@ -104,6 +133,17 @@ class SendingUsage:
         return 0
 
 
+def choose_counting_time_ms(usage: Document | None, clock_ms: int) -> int:
+    """Return the time at which a gateway whose clock shows `clock_ms` checks and adds counts.
+
+    With a clock that is behind, a gateway would discard the counts of the others, and its own would
+    have expired for them. The store has dated the last write, so that time is a lower bound. If it
+    is so far ahead that the store would reject this gateway's writes, that time was the wrong one.
+    """
+    written_ms = usage.modified_time_ms if usage else 0
+    return written_ms if 0 < written_ms - clock_ms <= REQUEST_ID_WINDOW_MS else clock_ms
+
+
 async def set_limits(client: AsyncClient, account_id: str, changes: dict[str, int | None]) -> None:
     """Change some members of an account's SendingLimits, and keep the others."""
     feature_levels.require(feature_levels.SUBMISSIONS, (await client.capabilities()).feature_level)
@@ -113,7 +153,7 @@ async def set_limits(client: AsyncClient, account_id: str, changes: dict[str, in
             account_id, [LIMITS_DOCUMENT], consistency=Consistency.LINEARIZABLE
         )
         document = found.get(LIMITS_DOCUMENT)
-        content = json.dumps(asdict(SendingLimits.decode(document)) | changes).encode()
+        content = json.dumps(asdict(SendingLimits.decode(document).change(changes))).encode()
         etag = document.etag if document else None
         change = PutDocument(LIMITS_DOCUMENT, content, if_etag=etag, if_absent=not etag)
         await client.write_documents(account_id, [change])

@@ -95,6 +95,13 @@ class SessionCalls(ClientBase):
         )
         await self._send(relay.address(request), self._settings.deadline_s)
 
+    async def report_sending_limit(
+        self, relay: Relay, account_id: str, *, deadline_s: float | None = None
+    ) -> None:
+        """Inform a relay that an account has reached its sending limit, which raises an alarm."""
+        request = relay.address(session_pb2.ReportSendingLimitRequest(limited_account=account_id))
+        await self._send(request, deadline_s or self._settings.deadline_s)
+
     async def unregister_gateway(
         self, relay: Relay, gateway_id: str, *, deadline_s: float | None = None
     ) -> None:

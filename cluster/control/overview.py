@@ -27,6 +27,7 @@ from mailraft.node.common.leader_zones import describe_unknown_zones
 from mailraft.node.engine.backend import DiskUsage
 from mailraft.node.engine.disk_space import is_nearly_full
 from mailraft.v1 import admin_pb2, cluster_pb2
+from mailraft.wire.submissions import LIMIT_ALARM
 
 # This warns long before a leader stops accepting writes because of clock skew (SKEW_MS_MAX).
 CLOCK_OFF_MS_MAX = 10_000
@@ -177,6 +178,7 @@ def _iter_alarms(
     )
     yield from iter_space_alarms(observed)
     yield from iter_clock_alarms(observed)
+    yield from _iter_sending_alarms(observed)
     if message := describe_unknown_zones(observed.map.nodes, observed.map.policy.leader_zones):
         yield admin_pb2.Alarm(id="leader-zone-unknown", severity=_WARNING, message=message)
     for kind, groups, problem in iter_backup_problems(observed):
@@ -190,6 +192,15 @@ def _iter_alarms(
     for node in observed.map.nodes:
         if node.state != cluster_pb2.NODE_STATE_REMOVED:
             yield from _iter_node_alarms(observed, node, differing)
+
+
+def _iter_sending_alarms(observed: ClusterObservation) -> Iterator[admin_pb2.Alarm]:
+    # The last report of an unreachable node would keep its accounts in the alarm for ever.
+    reports = (each for node, each in observed.reports.items() if observed.is_reachable(node))
+    if accounts := sorted({account for each in reports for account in each.limited_accounts}):
+        names = ", ".join(accounts)
+        message = f"these accounts have reached their sending limit within the last hour: {names}"
+        yield admin_pb2.Alarm(id=LIMIT_ALARM, severity=_WARNING, message=message)
 
 
 def _iter_shard_alarms(

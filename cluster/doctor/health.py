@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Iterator
 from contextlib import suppress
 
+from mailraft.accounts.submissions.limits import SendingLimits
 from mailraft.cluster.control.topology import mapfile
 from mailraft.cluster.doctor.findings import Finding
 from mailraft.cluster.doctor.host import DiagnosedHost
@@ -17,9 +18,11 @@ from mailraft.cluster.ops.server_choice import choose_node_credentials
 from mailraft.cluster.process.settings import GatewaySettings, ServerSettings
 from mailraft.cluster.setup.membership import list_members
 from mailraft.v1 import admin_pb2, cluster_pb2
+from mailraft.wire import feature_levels
 from mailraft.wire.credentials import AnyCredentials, InsecureAddressError
 from mailraft.wire.errors import MailraftError
 from mailraft.wire.relay import NodeCredentials, RelayedCredentials
+from mailraft.wire.submissions import DEFAULT_RECIPIENTS_PER_DAY, DEFAULT_RECIPIENTS_PER_HOUR
 
 DEADLINE_S = 4.0
 _NETWORK_ADVICE = (
@@ -61,6 +64,7 @@ def check_cluster(host: DiagnosedHost) -> Iterator[Finding]:
         caller = f"the router at {server}"
     results = asyncio.run(_query_nodes(cluster_map, node_credentials))
     yield from _check_nodes(cluster_map, results, caller)
+    yield from _check_sending_limits(host, cluster_map)
     yield from _check_alarms(server, host.find_credentials("auditor", "admin"))
 
 
@@ -133,6 +137,28 @@ def _check_nodes(
         )
     else:
         yield Finding.ok("shards", f"all shards ({count}) have a leader")
+
+
+def _check_sending_limits(
+    host: DiagnosedHost, cluster_map: cluster_pb2.ClusterMap
+) -> Iterator[Finding]:
+    """Recommend a limit where users can submit mail over SMTP, because there is no default."""
+    if not any(each.settings.postfix_sasl_address for each in host.select(GatewaySettings)):
+        return
+    policy = cluster_map.policy
+    if SendingLimits().resolve_for_all_mail(policy):
+        yield Finding.ok("sending limit", "the cluster's limit applies to all mail")
+        return
+    per_hour = policy.send_recipients_per_hour or DEFAULT_RECIPIENTS_PER_HOUR
+    per_day = policy.send_recipients_per_day or DEFAULT_RECIPIENTS_PER_DAY
+    advice = (
+        f"run `mailraft settings set send_recipients_per_hour={per_hour} "
+        f"send_recipients_per_day={per_day}`, or choose lower values"
+    )
+    if cluster_map.feature_level < feature_levels.SHARED_SENDING_LIMITS:
+        advice = f"after `mailraft upgrade finalize`, {advice}"
+    problem = "the cluster has no limit for SMTP, so a stolen password can send any amount of mail"
+    yield Finding.warning("sending limit", problem, advice)
 
 
 def _check_alarms(server: str, credentials: AnyCredentials | None) -> Iterator[Finding]:

@@ -7,7 +7,7 @@ import re
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
-from itertools import pairwise
+from itertools import pairwise, takewhile
 from pathlib import Path
 
 from mailraft.accounts.domains.table import DomainTable
@@ -19,8 +19,9 @@ from mailraft.cluster.doctor.programs import ProgramError, find_program
 from mailraft.cluster.doctor.stored_domains import read_stored_domains
 from mailraft.cluster.process.listen_addresses import is_overlapping
 from mailraft.cluster.process.settings import GatewaySettings
-from mailraft.cluster.setup.host_files import POSTFIX_LIMITS
+from mailraft.cluster.setup.host_files import POSTFIX_LIMITS, format_limit_restriction
 from mailraft.wire.addresses import ascii_domain
+from mailraft.wire.submissions import LIMIT_POLICY_CONTEXT
 
 _MAPS = {
     "virtual_mailbox_maps": "mailboxes",
@@ -30,6 +31,8 @@ _MAPS = {
 _TRANSPORTS = ("virtual_transport", "mailbox_transport", "local_transport")
 _TOKEN_LIMITS = ("line_length_limit", "smtpd_sasl_response_limit")
 _CHECKED_DOMAINS_MAX = 20  # Each check runs postmap(1).
+_PERMITS = ("permit", "permit_sasl_authenticated")
+_POLICY_CONTEXT = re.compile(r"\bpolicy_context\s*=\s*([^\s,{}]+)")
 _DOMAIN = re.compile(r"\w[\w.-]*")
 
 
@@ -115,6 +118,7 @@ class _PostfixChecks:
             yield self._check_policy_service()
         if gateway.postfix_sasl_address:
             yield from self._check_submission()
+        yield from self._check_sending_limit()
         delimiter = parameters.get("recipient_delimiter", "")
         if set(delimiter) != set(gateway.recipient_delimiter):
             yield Finding.warning(
@@ -259,18 +263,57 @@ class _PostfixChecks:
             # From Postfix 3.10, the default of this parameter repeats the restriction lists.
             if name == "proxy_read_maps":
                 continue
-            for word, argument in pairwise(split_list(value)):
-                endpoint = "".join(split_list(argument.strip("{}"))[:1])
-                is_chrooted = self._is_smtpd_chrooted
-                if word == "check_policy_service" and self._reaches(
-                    endpoint, address, is_chrooted=is_chrooted
-                ):
-                    return Finding.ok(name, "Postfix asks the gateway whether a mailbox is full")
+            if any(each != LIMIT_POLICY_CONTEXT for each in self._list_policy_contexts(value)):
+                return Finding.ok(name, "Postfix asks the gateway whether a mailbox is full")
         return Finding.warning(
             "smtpd_recipient_restrictions",
             "Postfix does not check quotas, so it accepts mail for a full mailbox and bounces it",
             f"add `check_policy_service {_format_endpoint(address)}` to the parameter",
         )
+
+    def _list_policy_contexts(self, restrictions: str) -> Iterator[str]:
+        """Yield the policy_context, or "", of each restriction that queries the gateway."""
+        address = self._gateway.postfix_policy_address
+        for word, argument in pairwise(split_list(restrictions)):
+            if word != "check_policy_service":
+                continue
+            endpoint = "".join(split_list(argument.strip("{}"))[:1])
+            if self._reaches(endpoint, address, is_chrooted=self._is_smtpd_chrooted):
+                match = _POLICY_CONTEXT.search(argument)
+                yield match[1] if match else ""
+
+    def _check_sending_limit(self) -> Iterator[Finding]:
+        name = "smtpd_end_of_data_restrictions"
+        services = [
+            each
+            for each in self._services
+            if each.parameters.get("smtpd_sasl_auth_enable") == "yes"
+        ]
+        if not services:
+            return
+        address = self._gateway.postfix_policy_address
+        if not address:
+            problem = "sending limits do not apply to SMTP, because no policy server runs"
+            yield Finding.warning(name, problem, "set postfix_policy_address for the gateway")
+            return
+        unlimited = [
+            each for each in services if not self._counts_mail(each.parameters.get(name, ""))
+        ]
+        if not unlimited:
+            yield Finding.ok(name, "Postfix applies the sending limits to authenticated clients")
+            return
+        restriction = format_limit_restriction(_format_endpoint(address))
+        yield Finding.warning(
+            name,
+            "sending limits do not apply to the clients of these services: "
+            + ", ".join(each.name for each in unlimited),
+            f"put `{restriction}` at the start of the parameter, and of its overrides in master.cf",
+        )
+
+    def _counts_mail(self, restrictions: str) -> bool:
+        # Postfix stops at the first restriction that permits the message.
+        evaluated = takewhile(lambda each: each not in _PERMITS, split_list(restrictions))
+        return LIMIT_POLICY_CONTEXT in self._list_policy_contexts(" ".join(evaluated))
 
     def _check_submission(self) -> Iterator[Finding]:
         address = self._gateway.postfix_sasl_address

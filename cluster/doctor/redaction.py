@@ -15,6 +15,7 @@ from collections.abc import Iterable, Iterator
 from typing import Any
 
 from mailraft.wire.server.call_stats import pseudonymize
+from mailraft.wire.submissions import LIMIT_ALARM
 
 _URL = re.compile(r"\b(s3|https?)://[^\s\"'<>()]*[^\s\"'<>(),.:;]")
 _MAIL_ADDRESS = re.compile(r"[^\s\"'<>()\[\],;:=/]+@[^\s\"'<>()\[\],;:=/]+")
@@ -79,6 +80,9 @@ class Redactor:
                 return self.redact_text(value)
             case list():
                 return [self.redact_value(each) for each in value]
+            case dict() if value.get("alarm") == LIMIT_ALARM:
+                # The message lists accounts, whose names need not look like addresses.
+                return value | {"message": str(value.get("message")).partition(":")[0]}
             case dict():
                 return {
                     name: self._redact_exceptions(each)

@@ -182,6 +182,13 @@ RUNBOOKS: Mapping[str, AlarmRunbook] = {
         ("mailraft backup prune --store STORE --keep 14 --dry-run",),
         "docs/backup.md#alarms",
     ),
+    "sending-limit": AlarmRunbook(
+        "Ask the user, or look for the account in Postfix's log. If its password was stolen, "
+        "disable the account, change the password and check its Sieve script. Otherwise raise its "
+        "limit.",
+        ("mailraft account sending-limits ACCOUNT",),
+        "docs/sending.md#an-account-reaches-its-limit",
+    ),
     "cold-unavailable": _COLD,
     "cold-stalled": _COLD,
     "cold-shared": AlarmRunbook(

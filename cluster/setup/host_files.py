@@ -10,6 +10,7 @@ from mailraft.accounts.addresses import resolver
 from mailraft.cluster.setup.installer.paths import TLS_CERTIFICATE, TLS_KEY, UNIT_DIRECTORY
 from mailraft.gateway.auth import sasl as sasl_limits
 from mailraft.objects.s3 import SCHEME
+from mailraft.wire.submissions import LIMIT_POLICY_CONTEXT
 
 MESSAGE_SIZE_LIMIT = 50_000_000
 # Postfix counts a nested alias again for each alias that refers to it, and mailraft only once.
@@ -21,6 +22,12 @@ POSTFIX_LIMITS = {
     "virtual_alias_expansion_limit": _ALIAS_TARGETS_MAX,
     "duplicate_filter_limit": _ALIAS_TARGETS_MAX,
 }
+
+
+def format_limit_restriction(endpoint: str) -> str:
+    """Return the restriction with which Postfix applies the sending limits of a policy server."""
+    # The installer splits lists at commas, so a space separates the attribute.
+    return f"check_policy_service {{ {endpoint} policy_context={LIMIT_POLICY_CONTEXT} }}"
 
 
 def postfix_settings(
@@ -57,6 +64,7 @@ def postfix_settings(
         "virtual_alias_maps": f"socketmap:inet:{maps}:aliases",
         "smtpd_sender_login_maps": f"socketmap:inet:{maps}:senders",
         "smtpd_recipient_restrictions": f"check_policy_service inet:{policy}",
+        "smtpd_end_of_data_restrictions": format_limit_restriction(f"inet:{policy}"),
         "smtpd_sasl_type": "dovecot",
         "smtpd_sasl_path": f"inet:{sasl}",
         "smtpd_tls_security_level": "may",

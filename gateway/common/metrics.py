@@ -81,6 +81,12 @@ class GatewayMetrics:
             "Policy requests by outcome: ok, full, suspended, or unknown (the store failed).",
             "outcome",
         )
+        self.sending_limit_checks = create_counter(
+            "sending_limit_checks",
+            "SMTP submissions by outcome: ok, refused (above the limit), or deferred (the store "
+            "failed).",
+            "outcome",
+        )
         self.quota_warnings = create_counter(
             "quota_warnings", "Quota warnings by outcome: stored or failed.", "outcome"
         )

@@ -23,6 +23,7 @@ from mailraft.sieve import (
     LimitExceededError,
     MailboxInfo,
     Message,
+    Redirect,
     Result,
     Script,
     ScriptError,
@@ -144,6 +145,11 @@ class Evaluation:
         error = ScriptError("the script needs too many lookups of scripts and duplicates")
         error.locate(self.user_script.name if self.user_script else "")
         return Result((Store(self._recipient.default_mailbox.path),), error)
+
+    def is_users_redirect(self, action: Redirect) -> bool:
+        """Return whether a redirect comes from the user's script, and not from a global one."""
+        own_index = len(self._global_scripts.before)
+        return self.user_script is not None and action.script_index == own_index
 
     async def run_in_worker(self, work: Callable[[], T]) -> T:
         """Call a function that may be slow in the worker thread of the account."""

@@ -20,6 +20,7 @@ import logging
 from typing import Final
 
 from mailraft.accounts.retry import write_once
+from mailraft.accounts.submissions.limiter import SendingLimiter
 from mailraft.client import ChangeCause, NewMessage, Recipient, RecipientReceipt, errors
 from mailraft.gateway.common.delivery_steps import (
     DEADLINE_S,
@@ -74,7 +75,9 @@ class FilteredDelivery:
         action_log: ActionLog,
         addresses: UserAddresses,
         grace: QuotaGrace,
+        limiter: SendingLimiter,
     ) -> None:
+        self._limiter = limiter
         self._addresses, self._grace = addresses, grace
         self._grace_bytes = 0  # This is requested only once the message has not fitted.
         self._message, self._recipient, self._evaluation = message, recipient, evaluation
@@ -136,6 +139,7 @@ class FilteredDelivery:
                 self._outbox,
                 self._obstacles,
                 self._addresses,
+                self._limiter,
             )
             self._plan = planner.plan
             try:

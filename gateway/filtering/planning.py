@@ -18,7 +18,8 @@ from typing import Final, TypeVar
 from mailraft.accounts.queue.entries import PREFIX
 from mailraft.accounts.scripts import memory
 from mailraft.accounts.scripts.error_log import ERRORS_DOCUMENT, ScriptFailure, append_failure
-from mailraft.client import Consistency, PutDocument
+from mailraft.accounts.submissions.limiter import SendingLimiter, SendingRefusedError
+from mailraft.client import Consistency, PutDocument, errors
 from mailraft.gateway.common.delivery_steps import require_uncommitted
 from mailraft.gateway.common.spool import SpooledMessage
 from mailraft.gateway.filtering.addresses import UserAddresses
@@ -103,6 +104,7 @@ class Planner:
         outbox: Outbox,
         obstacles: Obstacles,
         addresses: UserAddresses,
+        limiter: SendingLimiter,
     ) -> None:
         self.plan = DeliveryPlan()
         self._message, self._recipient, self._evaluation = message, recipient, evaluation
@@ -110,6 +112,8 @@ class Planner:
         self._client, self._account = evaluation.client, recipient.local.account
         self._copies: dict[object, Copy] = {}
         self._outgoing: list[OutgoingMail] = []
+        self._limiter = limiter
+        self._users_redirects: list[OutgoingMail] = []
         self._needs_copy = False
         self._addresses = addresses
         self._incoming: IncomingMail | None = None
@@ -135,6 +139,7 @@ class Planner:
                     await self._plan_reject(action, is_delivered=is_delivered)
                 case MarkDuplicate():
                     self._plan_mark(action)
+        await self._apply_sending_limit()
         if self._needs_copy and not self._copies:
             self._add_copy(Copy(self._recipient.default_mailbox))
         self._remember_redirects()
@@ -293,11 +298,39 @@ class Planner:
             return
         if record.add(mail.recipient):
             self._outgoing.append(mail)
+            if self._evaluation.is_users_redirect(action):
+                self._users_redirects.append(mail)
         else:
             cause = "the message has already been redirected to this address"
             self.plan.actions.append(ActionRecord("redirect_suppressed", cause))
             # Two users who receive a message and redirect it to each other would both drop it.
             self._needs_copy = True
+
+    async def _apply_sending_limit(self) -> None:
+        """Count the user's redirects, or keep the message instead if they exceed the limit.
+
+        The count is a write of its own. As a precondition of the delivery, it would make concurrent
+        deliveries to the account fail each other.
+        """
+        if not self._users_redirects:
+            return
+        account = self._account
+        recipients = sorted(each.recipient for each in self._users_redirects)
+        key = self._message.request_id + repr(recipients).encode()
+        try:
+            await self._limiter.count(
+                account.account_id, key, len(recipients), incarnation=account.incarnation
+            )
+        except SendingRefusedError as error:
+            self._withdraw_redirects(str(error))
+        except errors.PermissionDeniedError as error:
+            # Deferring would fail in the same way until the MTA bounces the message.
+            self._withdraw_redirects(f"the gateway cannot count it: {error}")
+
+    def _withdraw_redirects(self, cause: str) -> None:
+        self._fail(f"the message was not redirected: {cause}")
+        self._needs_copy = True
+        self._outgoing = [each for each in self._outgoing if each not in self._users_redirects]
 
     async def _read_redirect_record(self) -> memory.RedirectRecord:
         if self._redirected is None:

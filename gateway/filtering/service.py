@@ -6,6 +6,7 @@ import logging
 import time
 
 from mailraft.accounts.scripts.error_log import ERRORS_DOCUMENT, ScriptFailure, append_failure
+from mailraft.accounts.submissions.limiter import SendingLimiter
 from mailraft.client import AsyncClient, Consistency, PutDocument, errors
 from mailraft.gateway.common.metrics import GatewayMetrics
 from mailraft.gateway.common.quota_grace import QuotaGrace
@@ -35,7 +36,9 @@ class MailFilter:
         outbox: Outbox,
         budget: SpoolBudget,
         metrics: GatewayMetrics,
+        limiter: SendingLimiter,
     ) -> None:
+        self._limiter = limiter
         self._client, self._outbox, self._budget, self._metrics = client, outbox, budget, metrics
         self._global_scripts = options.global_scripts
         self._resources = FilterResources(options)
@@ -77,6 +80,7 @@ class MailFilter:
             self._action_log,
             addresses,
             grace,
+            self._limiter,
         )
 
     async def reload_if_changed(self) -> None:

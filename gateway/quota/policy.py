@@ -28,6 +28,7 @@ from mailraft.gateway.common.stream import ConnectionClosedError, LineTooLongErr
 from mailraft.v1 import account_pb2
 from mailraft.wire.addresses import has_control_characters
 from mailraft.wire.errors import MailraftError
+from mailraft.wire.submissions import LIMIT_POLICY_CONTEXT
 
 log = logging.getLogger(__name__)
 
@@ -47,6 +48,7 @@ class QuotaPolicyServer:
     """A Postfix policy server that replies with `over_quota_action` for a full mailbox.
 
     A message that fits only with `grace` is accepted, unless `is_grace_enabled` returns false.
+    `limit_sending` returns the action for the requests whose policy context selects it.
     """
 
     def __init__(
@@ -58,7 +60,9 @@ class QuotaPolicyServer:
         grace: QuotaGrace = NO_GRACE,
         is_grace_enabled: Callable[[], Awaitable[bool]] | None = None,
         admission: GatewayAdmission | None = None,
+        limit_sending: Callable[[Mapping[str, str]], Awaitable[str]] | None = None,
     ) -> None:
+        self._limit_sending = limit_sending
         self._admission = admission or GatewayAdmission()
         self._grace, self._is_grace_enabled = grace, is_grace_enabled
         self._addresses = addresses
@@ -71,13 +75,18 @@ class QuotaPolicyServer:
         with suppress(ConnectionClosedError):
             try:
                 while True:
-                    outcome = await self._check(await _read_request(stream))
-                    self._metrics.quota_checks.labels(outcome).inc()
-                    action = self._actions.get(outcome, _NO_DECISION)
+                    action = await self._decide(await _read_request(stream))
                     await stream.write(f"action={action}\n\n".encode())
             except _MalformedRequestError as error:
                 # The protocol has no error reply. A server logs a warning and disconnects.
                 log.warning("the policy listener received a malformed request: %s", error)
+
+    async def _decide(self, request: Mapping[str, str]) -> str:
+        if request.get("policy_context") == LIMIT_POLICY_CONTEXT:
+            return await self._limit_sending(request) if self._limit_sending else _NO_DECISION
+        outcome = await self._check(request)
+        self._metrics.quota_checks.labels(outcome).inc()
+        return self._actions.get(outcome, _NO_DECISION)
 
     async def _check(self, request: Mapping[str, str]) -> str:
         """Return "full", "suspended", "ok", or "unknown" if the store does not respond."""

@@ -20,6 +20,7 @@ from mailraft.node.admin.replica_sizes import divide_store, measure_live_bytes
 from mailraft.node.admin.shard_clocks import ShardClockKeeper
 from mailraft.node.admin.voting import VotingMonitor
 from mailraft.node.common.interfaces import META_GROUP, ClusterView, GroupId
+from mailraft.node.common.limited_accounts import LimitedAccounts
 from mailraft.node.common.throttle import LoopLag
 from mailraft.node.engine.disk_space import DiskSpace
 from mailraft.node.peers.clocks import PeerClocks
@@ -59,6 +60,7 @@ class ControlService(control_pb2_grpc.ControlServiceServicer):
         disk_device: int,
         last_backup: LastBackupTime,
         backup_status: BackupStatusFile,
+        limited_accounts: LimitedAccounts,
     ) -> None:
         self._shard_clocks = shard_clocks
         self._view, self._runtime = view, runtime
@@ -67,6 +69,7 @@ class ControlService(control_pb2_grpc.ControlServiceServicer):
         self._repairs, self._version, self._auto_rebalance = repairs, version, auto_rebalance
         self._cold, self._splitter, self._last_backup = cold, splitter, last_backup
         self._backup_status = backup_status
+        self._limited_accounts = limited_accounts
         self._used_bytes, self._used_s = 0, float("-inf")
         self._disk_device = disk_device
         self._copy_space = runtime.copy_space
@@ -111,6 +114,7 @@ class ControlService(control_pb2_grpc.ControlServiceServicer):
             auto_rebalance=self._auto_rebalance,
             last_backup_time_ms=self._last_backup.time_ms,
             backup_status=self._backup_status.read(),
+            limited_accounts=self._limited_accounts.list_current(),
             cold_problem=self._cold.monitor.problem,
             cold_stalled_shards=sorted(stalled),
             cold_shared_shards=self._cold.list_shared(),

@@ -8,6 +8,7 @@ from collections.abc import Sequence
 import grpc
 from grpc_health.v1 import health
 
+from mailraft.node.common.limited_accounts import LimitedAccounts
 from mailraft.node.query_index.cache import QueryCache
 from mailraft.node.search_index.manager import SearchIndex
 from mailraft.node.services import stale_routes
@@ -62,6 +63,7 @@ def create_services(
     pages: PageCache | None = None,
     index: SearchIndex | None = None,
     query_cache: QueryCache | None = None,
+    limited_accounts: LimitedAccounts | None = None,
 ) -> list[BoundService]:
     """Create the handlers of a node and bind them to the services of mailraft.v1.
 
@@ -72,7 +74,7 @@ def create_services(
     structures = StructureService()
     display = DisplayHandler(structures)
     accounts = AccountHandler()
-    relay = SessionRelay(node, stopping)
+    relay = SessionRelay(node, stopping, limited_accounts or LimitedAccounts())
     services = [
         bind_service("AccountService", accounts, NameSearchHandler()),
         bind_service("MailboxService", mailboxes, MailboxReadHandler(runner), recoverable),
@@ -134,6 +136,7 @@ async def register(
     index: SearchIndex | None = None,
     wrap: HandlerWrapper | None = None,
     query_cache: QueryCache | None = None,
+    limited_accounts: LimitedAccounts | None = None,
 ) -> health.aio.HealthServicer:
     """Add the mailraft.v1, health and reflection services to a server that has not started yet.
 
@@ -154,7 +157,14 @@ async def register(
     stopping = stopping or asyncio.Event()
     services = [
         *create_services(
-            node, maps, version, stopping, pages=pages, index=index, query_cache=query_cache
+            node,
+            maps,
+            version,
+            stopping,
+            pages=pages,
+            index=index,
+            query_cache=query_cache,
+            limited_accounts=limited_accounts,
         ),
         *map(guard_service, extra),
     ]

@@ -25,11 +25,13 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Final, Protocol
 
+from mailraft.node.common.limited_accounts import LimitedAccounts
 from mailraft.node.services import read_levels, validate
 from mailraft.node.services.base import HandlerCall, NodeBackend
 from mailraft.v1 import cluster_pb2, common_pb2
 from mailraft.v1 import session_pb2 as pb
 from mailraft.wire import errors, feature_levels, limits
+from mailraft.wire.addresses import has_control_characters
 from mailraft.wire.server import access
 
 GATEWAYS_MAX: Final = 1_024
@@ -69,8 +71,11 @@ class _RegisteredGateway:
 class SessionRelay:
     """Holds the streams of the gateways, and the queries that wait for their results."""
 
-    def __init__(self, node: NodeBackend, stopping: asyncio.Event) -> None:
+    def __init__(
+        self, node: NodeBackend, stopping: asyncio.Event, limited_accounts: LimitedAccounts
+    ) -> None:
         self._node, self._stopping = node, stopping
+        self._limited_accounts = limited_accounts
         self._start_s = node.now_s()
         self._gateways: dict[str, _RegisteredGateway] = {}
 
@@ -183,6 +188,17 @@ class SessionRelay:
                 if pending.query.id == request.query_id and not pending.result.done():
                     pending.result.set_result(request.result)
         return pb.AnswerSessionQueryResponse()
+
+    async def ReportSendingLimit(
+        self, request: pb.ReportSendingLimitRequest, call: HandlerCall
+    ) -> pb.ReportSendingLimitResponse:
+        self._check_available(request, call)
+        account_id = request.limited_account
+        validate.check_size(account_id, "limited_account", limits.ACCOUNT_ID_MAX_BYTES)
+        if has_control_characters(account_id):  # The alarm is printed on terminals.
+            raise validate.bad_field_error("limited_account", "must not have control characters")
+        self._limited_accounts.add(account_id)
+        return pb.ReportSendingLimitResponse()
 
     async def UnregisterGateway(
         self, request: pb.UnregisterGatewayRequest, call: HandlerCall

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import time
-from dataclasses import replace
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Annotated
@@ -187,10 +186,11 @@ async def sending_limits(
     ] = "",
     dry_run: DryRunOption = False,
 ) -> None:
-    """Show or change how many recipients an account may send to through the API.
+    """Show or change how many recipients an account may send to.
 
     The defaults are the cluster settings send_recipients_per_hour and send_recipients_per_day. A
-    limit of 0 refuses all new mail. Mail that clients submit to Postfix is not counted.
+    limit of 0 refuses all new mail. A limit that you set applies to the API, JMAP, SMTP submission
+    and Sieve's redirects together, whereas the built-in defaults apply only to the API and JMAP.
 
     Example: mailraft account sending-limits alice --per-hour 5000
     """
@@ -204,8 +204,10 @@ async def sending_limits(
     elif changes:
         await limits.set_limits(session.client, account, changes)
     found = await session.client.get_documents(account, [LIMITS_DOCUMENT, limits.USAGE_DOCUMENT])
-    own = replace(limits.SendingLimits.decode(found.get(LIMITS_DOCUMENT)), **changes)
-    effective = own.resolve((await session.client.cluster_map()).policy)
+    own = limits.SendingLimits.decode(found.get(LIMITS_DOCUMENT)).change(changes)
+    policy = (await session.client.cluster_map()).policy
+    effective = own.resolve(policy)
+    for_all_mail = own.resolve_for_all_mail(policy)
     usage = limits.SendingUsage(found.get(limits.USAGE_DOCUMENT), round(time.time() * 1000))
     periods = (("hour", limits.HOUR_MS, own.per_hour), ("day", limits.DAY_MS, own.per_day))
     results = [
@@ -214,11 +216,12 @@ async def sending_limits(
             "used": usage.count(window_ms),
             "limit": effective[window_ms],
             "source": "cluster" if own_limit is None else "account",
+            "scope": "all" if window_ms in for_all_mail else "api",
         }
         for period, window_ms, own_limit in periods
     ]
     rows = [tuple(each.values()) for each in results]
-    emit(session.output, results, ("PERIOD", "USED", "LIMIT", "SOURCE"), rows)
+    emit(session.output, results, ("PERIOD", "USED", "LIMIT", "SOURCE", "SCOPE"), rows)
 
 
 def _parse_limit(text: str) -> int | None:

@@ -17,7 +17,7 @@ from mailraft.node.cold import settings as cold_settings
 from mailraft.node.common.leader_zones import describe_unknown_zones
 from mailraft.node.mailstore.rules import UNDELETE_WINDOW_DEFAULT_MS
 from mailraft.v1 import admin_pb2
-from mailraft.wire import election_timeout, limits, submissions
+from mailraft.wire import election_timeout, feature_levels, limits, submissions
 
 app = typer.Typer(
     help="Cluster-wide settings: get, set.", no_args_is_help=True, rich_markup_mode=None
@@ -246,6 +246,12 @@ SETTINGS = (
         default=submissions.DEFAULT_RECIPIENTS_PER_DAY,
     ),
     ClusterSetting(
+        "send_limits_all_mail",
+        "whether sending limits apply to SMTP and redirects",
+        _format_flag,
+        _parse_flag,
+    ),
+    ClusterSetting(
         "cold_after_ms",
         "age at which bodies move to the bucket",
         _format_duration,
@@ -328,6 +334,7 @@ async def set_(
     """Change cluster-wide settings atomically.
 
     The value 0 means `never` or `none` where a setting accepts that word, and otherwise `default`.
+    Setting a sending limit also turns send_limits_all_mail on, unless that is given too.
 
     Example: mailraft settings set replace_after=30m concurrent_moves=4
     """
@@ -345,6 +352,10 @@ async def set_(
         fields.append(setting.field)
     await warn_of_unusual_mailboxes(session, requested)
     await _warn_of_unknown_zones(session, requested.leader_zones)
+    has_limit = requested.send_recipients_per_hour or requested.send_recipients_per_day
+    if has_limit and "send_limits_all_mail" not in fields and await _can_limit_all_mail(session):
+        requested.send_limits_all_mail = True
+        fields.append("send_limits_all_mail")
     before = await session.operator.settings()
     requested.etag = before.etag  # Fail if someone else changes the settings concurrently.
     after = await session.operator.change_settings(requested, fields, validate=dry_run)
@@ -355,6 +366,17 @@ async def set_(
             new = each.format(getattr(after, each.field) or each.default)
             changed.append(f"{each.name} {old}→{new}")
     session.print_result(", ".join(changed), _to_json(after), dry=dry_run)
+
+
+async def _can_limit_all_mail(session: CommandSession) -> bool:
+    """Return whether the cluster has the setting send_limits_all_mail, and warn if it does not."""
+    if (await session.operator.map()).feature_level >= feature_levels.SHARED_SENDING_LIMITS:
+        return True
+    session.warn(
+        "the limit applies only to the API and JMAP; for SMTP submission and redirects, set it "
+        "again after `mailraft upgrade finalize`"
+    )
+    return False
 
 
 async def _warn_of_unknown_zones(session: CommandSession, zones: Sequence[str]) -> None:

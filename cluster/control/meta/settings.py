@@ -22,6 +22,18 @@ FIELDS = frozenset(each.name for each in admin_pb2.Settings.DESCRIPTOR.fields) -
 _LEVEL_4_FIELDS = frozenset({"default_max_bytes", "default_max_messages", *cold_settings.FIELDS})
 _SPLIT_FIELDS = frozenset({"auto_split", "split_bytes", "split_writes_per_s"})
 _SENDING_FIELDS = frozenset({"send_recipients_per_hour", "send_recipients_per_day"})
+# A leader that runs an older release proposes any field name, and below a field's feature level
+# every replica must reject it as that leader does.
+_GATED_FIELDS = (
+    (feature_levels.DEFAULT_QUOTA, _LEVEL_4_FIELDS),
+    (feature_levels.SPLITS, _SPLIT_FIELDS),
+    (feature_levels.EXPIRY, frozenset(expiry.SETTINGS.values())),
+    (feature_levels.EARLY_PURGE, frozenset({"purge_when_full"})),
+    (feature_levels.SUBMISSIONS, _SENDING_FIELDS),
+    (feature_levels.LEADER_ZONES, frozenset({"leader_zones"})),
+    (feature_levels.ELECTION_TIMEOUT, frozenset({"election_timeout_ms"})),
+    (feature_levels.SHARED_SENDING_LIMITS, frozenset({"send_limits_all_mail"})),
+)
 SPLIT_BYTES_MIN = 1024**2
 REPLICAS = frozenset({1, 3, 5, 7})
 CONCURRENT_MOVES_MAX = 64
@@ -49,22 +61,9 @@ def change(transaction: Transaction, command: meta_pb2.MetaCommand, _: int) -> m
             f"the settings have changed: their etag is now {format_etag(head)}",
         )
     unknown = set(request.fields) - FIELDS
-    if head.feature_level < feature_levels.DEFAULT_QUOTA:
-        # A leader that runs 0.4.0 proposes any field name, and every replica must reject these as
-        # it does.
-        unknown |= _LEVEL_4_FIELDS.intersection(request.fields)
-    if head.feature_level < feature_levels.SPLITS:
-        unknown |= _SPLIT_FIELDS.intersection(request.fields)
-    if head.feature_level < feature_levels.EXPIRY:
-        unknown |= set(expiry.SETTINGS.values()).intersection(request.fields)
-    if head.feature_level < feature_levels.EARLY_PURGE:
-        unknown |= {"purge_when_full"}.intersection(request.fields)
-    if head.feature_level < feature_levels.SUBMISSIONS:
-        unknown |= _SENDING_FIELDS.intersection(request.fields)
-    if head.feature_level < feature_levels.LEADER_ZONES:
-        unknown |= {"leader_zones"}.intersection(request.fields)
-    if head.feature_level < feature_levels.ELECTION_TIMEOUT:
-        unknown |= {"election_timeout_ms"}.intersection(request.fields)
+    for level, names in _GATED_FIELDS:
+        if head.feature_level < level:
+            unknown |= names.intersection(request.fields)
     if unknown or not request.fields:
         raise bad_field_error(f"update_mask: {', '.join(sorted(unknown)) or 'empty'}")
     before = build_level_policy(head)

@@ -104,6 +104,7 @@ def build_level_policy(head: meta_pb2.MetaHeadRecord) -> cluster_pb2.LevelPolicy
         purge_when_full=head.settings.purge_when_full,
         send_recipients_per_hour=head.settings.send_recipients_per_hour,
         send_recipients_per_day=head.settings.send_recipients_per_day,
+        send_limits_all_mail=head.settings.send_limits_all_mail,
         leader_zones=head.settings.leader_zones,
         election_timeout_ms=head.settings.election_timeout_ms,
         auto_split=head.settings.auto_split,

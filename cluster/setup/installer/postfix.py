@@ -14,14 +14,14 @@ from .errors import RefusedError
 from .postfix_check import NO_GREETING
 
 MAIN_CF, MASTER_CF = "/etc/postfix/main.cf", "/etc/postfix/master.cf"
+# A `permit` in the administrator's restrictions would skip an entry at the end. The gateway's
+# policies never permit anything, so they are safe at the start.
+_PREPENDED = frozenset({"smtpd_recipient_restrictions", "smtpd_end_of_data_restrictions"})
 # mailraft's entries are added to these lists. The administrator's tables are searched first.
-_LISTS = frozenset(
-    {"virtual_mailbox_domains", "virtual_mailbox_maps", "smtpd_sender_login_maps"}
-    | {"virtual_alias_domains", "virtual_alias_maps", "smtpd_recipient_restrictions"}
+_LISTS = _PREPENDED.union(
+    {"virtual_mailbox_domains", "virtual_mailbox_maps", "smtpd_sender_login_maps"},
+    {"virtual_alias_domains", "virtual_alias_maps"},
 )
-# A `permit` in the administrator's restrictions would skip an entry at the end. The quota policy
-# never permits a recipient, so it is safe at the start.
-_PREPENDED = "smtpd_recipient_restrictions"
 # mailraft does not work with other values of these. For the rest, the administrator's value wins.
 _REQUIRED = frozenset(
     {"virtual_transport", "smtpd_sasl_type", "smtpd_sasl_path", "smtpd_sasl_auth_enable"}
@@ -276,7 +276,7 @@ class PostfixPlan:
             self.changes[key] = value
             return
         # The order of restrictions decides who may send mail, so two lists are never interleaved.
-        if key == _PREPENDED and current and len(wanted) > 1 and wanted != previous:
+        if key in _PREPENDED and current and len(wanted) > 1 and wanted != previous:
             self._plan_conflict(key, current, value)
             return
         # While a list of domains is unset, Postfix searches the corresponding lookup tables.
@@ -330,7 +330,7 @@ def _split(value: str) -> list[str]:
 
 
 def _add(key: str, value: str, entries: list[str]) -> str:
-    parts = [*entries, value] if key == _PREPENDED else [value, *entries]
+    parts = [*entries, value] if key in _PREPENDED else [value, *entries]
     return ", ".join(filter(None, parts))
 
 

@@ -886,6 +886,7 @@ class Settings(_message.Message):
     PURGE_WHEN_FULL_FIELD_NUMBER: _builtins.int
     SEND_RECIPIENTS_PER_HOUR_FIELD_NUMBER: _builtins.int
     SEND_RECIPIENTS_PER_DAY_FIELD_NUMBER: _builtins.int
+    SEND_LIMITS_ALL_MAIL_FIELD_NUMBER: _builtins.int
     ELECTION_TIMEOUT_MS_FIELD_NUMBER: _builtins.int
     LEADER_ZONES_FIELD_NUMBER: _builtins.int
     default_consistency: _common_pb2.Consistency.ValueType
@@ -954,6 +955,10 @@ class Settings(_message.Message):
     SendMessage. 0 means 1,000 per hour and 10,000 per day. They require feature level 6.
     """
     send_recipients_per_day: _builtins.int
+    send_limits_all_mail: _builtins.bool
+    """Whether the limits that are set for the cluster or for an account also apply to SMTP submission
+    and to Sieve's redirects. The built-in defaults never do. Requires feature level 7.
+    """
     election_timeout_ms: _builtins.int
     """How long a follower waits for its leader before it may start an election, from 400 to 4,000.
     Leases and other timeouts between nodes grow with it. 0 means 1,100, with the other timeouts as
@@ -992,12 +997,13 @@ class Settings(_message.Message):
         purge_when_full: _builtins.bool = ...,
         send_recipients_per_hour: _builtins.int = ...,
         send_recipients_per_day: _builtins.int = ...,
+        send_limits_all_mail: _builtins.bool = ...,
         election_timeout_ms: _builtins.int = ...,
         leader_zones: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["allow_accepted", b"allow_accepted", "auto_split", b"auto_split", "cold_after_ms", b"cold_after_ms", "cold_grace_ms", b"cold_grace_ms", "cold_pack_bytes", b"cold_pack_bytes", "cold_pack_wait_ms", b"cold_pack_wait_ms", "cold_recall", b"cold_recall", "cold_repack_after_ms", b"cold_repack_after_ms", "concurrent_moves", b"concurrent_moves", "default_ack", b"default_ack", "default_consistency", b"default_consistency", "default_max_bytes", b"default_max_bytes", "default_max_messages", b"default_max_messages", "election_timeout_ms", b"election_timeout_ms", "etag", b"etag", "junk_expunge_after_ms", b"junk_expunge_after_ms", "leader_zones", b"leader_zones", "purge_when_full", b"purge_when_full", "replace_after_ms", b"replace_after_ms", "replicas_per_shard", b"replicas_per_shard", "send_recipients_per_day", b"send_recipients_per_day", "send_recipients_per_hour", b"send_recipients_per_hour", "split_bytes", b"split_bytes", "split_writes_per_s", b"split_writes_per_s", "trash_expunge_after_ms", b"trash_expunge_after_ms", "undelete_window_ms", b"undelete_window_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["allow_accepted", b"allow_accepted", "auto_split", b"auto_split", "cold_after_ms", b"cold_after_ms", "cold_grace_ms", b"cold_grace_ms", "cold_pack_bytes", b"cold_pack_bytes", "cold_pack_wait_ms", b"cold_pack_wait_ms", "cold_recall", b"cold_recall", "cold_repack_after_ms", b"cold_repack_after_ms", "concurrent_moves", b"concurrent_moves", "default_ack", b"default_ack", "default_consistency", b"default_consistency", "default_max_bytes", b"default_max_bytes", "default_max_messages", b"default_max_messages", "election_timeout_ms", b"election_timeout_ms", "etag", b"etag", "junk_expunge_after_ms", b"junk_expunge_after_ms", "leader_zones", b"leader_zones", "purge_when_full", b"purge_when_full", "replace_after_ms", b"replace_after_ms", "replicas_per_shard", b"replicas_per_shard", "send_limits_all_mail", b"send_limits_all_mail", "send_recipients_per_day", b"send_recipients_per_day", "send_recipients_per_hour", b"send_recipients_per_hour", "split_bytes", b"split_bytes", "split_writes_per_s", b"split_writes_per_s", "trash_expunge_after_ms", b"trash_expunge_after_ms", "undelete_window_ms", b"undelete_window_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -282,6 +282,7 @@ class LevelPolicy(_message.Message):
     PURGE_WHEN_FULL_FIELD_NUMBER: _builtins.int
     SEND_RECIPIENTS_PER_HOUR_FIELD_NUMBER: _builtins.int
     SEND_RECIPIENTS_PER_DAY_FIELD_NUMBER: _builtins.int
+    SEND_LIMITS_ALL_MAIL_FIELD_NUMBER: _builtins.int
     ELECTION_TIMEOUT_MS_FIELD_NUMBER: _builtins.int
     LEADER_ZONES_FIELD_NUMBER: _builtins.int
     default_consistency: _common_pb2.Consistency.ValueType
@@ -311,6 +312,7 @@ class LevelPolicy(_message.Message):
     purge_when_full: _builtins.bool
     send_recipients_per_hour: _builtins.int
     send_recipients_per_day: _builtins.int
+    send_limits_all_mail: _builtins.bool
     election_timeout_ms: _builtins.int
     @_builtins.property
     def leader_zones(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
@@ -335,12 +337,13 @@ class LevelPolicy(_message.Message):
         purge_when_full: _builtins.bool = ...,
         send_recipients_per_hour: _builtins.int = ...,
         send_recipients_per_day: _builtins.int = ...,
+        send_limits_all_mail: _builtins.bool = ...,
         election_timeout_ms: _builtins.int = ...,
         leader_zones: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["allow_accepted", b"allow_accepted", "auto_split", b"auto_split", "cold_after_ms", b"cold_after_ms", "cold_grace_ms", b"cold_grace_ms", "cold_pack_bytes", b"cold_pack_bytes", "cold_pack_wait_ms", b"cold_pack_wait_ms", "cold_recall", b"cold_recall", "cold_repack_after_ms", b"cold_repack_after_ms", "default_ack", b"default_ack", "default_consistency", b"default_consistency", "default_max_bytes", b"default_max_bytes", "default_max_messages", b"default_max_messages", "election_timeout_ms", b"election_timeout_ms", "junk_expunge_after_ms", b"junk_expunge_after_ms", "leader_zones", b"leader_zones", "purge_when_full", b"purge_when_full", "send_recipients_per_day", b"send_recipients_per_day", "send_recipients_per_hour", b"send_recipients_per_hour", "trash_expunge_after_ms", b"trash_expunge_after_ms", "undelete_window_ms", b"undelete_window_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["allow_accepted", b"allow_accepted", "auto_split", b"auto_split", "cold_after_ms", b"cold_after_ms", "cold_grace_ms", b"cold_grace_ms", "cold_pack_bytes", b"cold_pack_bytes", "cold_pack_wait_ms", b"cold_pack_wait_ms", "cold_recall", b"cold_recall", "cold_repack_after_ms", b"cold_repack_after_ms", "default_ack", b"default_ack", "default_consistency", b"default_consistency", "default_max_bytes", b"default_max_bytes", "default_max_messages", b"default_max_messages", "election_timeout_ms", b"election_timeout_ms", "junk_expunge_after_ms", b"junk_expunge_after_ms", "leader_zones", b"leader_zones", "purge_when_full", b"purge_when_full", "send_limits_all_mail", b"send_limits_all_mail", "send_recipients_per_day", b"send_recipients_per_day", "send_recipients_per_hour", b"send_recipients_per_hour", "trash_expunge_after_ms", b"trash_expunge_after_ms", "undelete_window_ms", b"undelete_window_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

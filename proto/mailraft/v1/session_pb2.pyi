@@ -541,6 +541,48 @@ class AnswerSessionQueryResponse(_message.Message):
 Global___AnswerSessionQueryResponse: _TypeAlias = AnswerSessionQueryResponse  # noqa: Y015
 
 @_typing.final
+class ReportSendingLimitRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SHARD_FIELD_NUMBER: _builtins.int
+    READ_OPTIONS_FIELD_NUMBER: _builtins.int
+    LIMITED_ACCOUNT_FIELD_NUMBER: _builtins.int
+    shard: _builtins.int
+    limited_account: _builtins.str
+    """The ID of the account that has reached its sending limit."""
+    @_builtins.property
+    def read_options(self) -> _common_pb2.ReadOptions: ...
+    def __init__(
+        self,
+        *,
+        shard: _builtins.int = ...,
+        read_options: _common_pb2.ReadOptions | None = ...,
+        limited_account: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["read_options", b"read_options"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["limited_account", b"limited_account", "read_options", b"read_options", "shard", b"shard"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ReportSendingLimitRequest: _TypeAlias = ReportSendingLimitRequest  # noqa: Y015
+
+@_typing.final
+class ReportSendingLimitResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ReportSendingLimitResponse: _TypeAlias = ReportSendingLimitResponse  # noqa: Y015
+
+@_typing.final
 class UnregisterGatewayRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 

@@ -59,6 +59,11 @@ class SessionServiceStub:
                 request_serializer=mailraft_dot_v1_dot_session__pb2.AnswerSessionQueryRequest.SerializeToString,
                 response_deserializer=mailraft_dot_v1_dot_session__pb2.AnswerSessionQueryResponse.FromString,
                 _registered_method=True)
+        self.ReportSendingLimit = channel.unary_unary(
+                '/mailraft.v1.SessionService/ReportSendingLimit',
+                request_serializer=mailraft_dot_v1_dot_session__pb2.ReportSendingLimitRequest.SerializeToString,
+                response_deserializer=mailraft_dot_v1_dot_session__pb2.ReportSendingLimitResponse.FromString,
+                _registered_method=True)
         self.UnregisterGateway = channel.unary_unary(
                 '/mailraft.v1.SessionService/UnregisterGateway',
                 request_serializer=mailraft_dot_v1_dot_session__pb2.UnregisterGatewayRequest.SerializeToString,
@@ -106,6 +111,14 @@ class SessionServiceServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def ReportSendingLimit(self, request, context):
+        """Raises the alarm "sending-limit" for an account whose mail a gateway has refused. The alarm
+        names the account for an hour. Nodes before release 0.8.0 return UNIMPLEMENTED.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def UnregisterGateway(self, request, context):
         """Records that a gateway has stopped, so that it is not reported as unreachable.
         """
@@ -140,6 +153,11 @@ def add_SessionServiceServicer_to_server(servicer, server):
                     servicer.AnswerSessionQuery,
                     request_deserializer=mailraft_dot_v1_dot_session__pb2.AnswerSessionQueryRequest.FromString,
                     response_serializer=mailraft_dot_v1_dot_session__pb2.AnswerSessionQueryResponse.SerializeToString,
+            ),
+            'ReportSendingLimit': grpc.unary_unary_rpc_method_handler(
+                    servicer.ReportSendingLimit,
+                    request_deserializer=mailraft_dot_v1_dot_session__pb2.ReportSendingLimitRequest.FromString,
+                    response_serializer=mailraft_dot_v1_dot_session__pb2.ReportSendingLimitResponse.SerializeToString,
             ),
             'UnregisterGateway': grpc.unary_unary_rpc_method_handler(
                     servicer.UnregisterGateway,
@@ -282,6 +300,33 @@ class SessionService:
             '/mailraft.v1.SessionService/AnswerSessionQuery',
             mailraft_dot_v1_dot_session__pb2.AnswerSessionQueryRequest.SerializeToString,
             mailraft_dot_v1_dot_session__pb2.AnswerSessionQueryResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ReportSendingLimit(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/mailraft.v1.SessionService/ReportSendingLimit',
+            mailraft_dot_v1_dot_session__pb2.ReportSendingLimitRequest.SerializeToString,
+            mailraft_dot_v1_dot_session__pb2.ReportSendingLimitResponse.FromString,
             options,
             channel_credentials,
             insecure,

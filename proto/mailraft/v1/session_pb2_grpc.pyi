@@ -52,6 +52,10 @@ class SessionServiceStub:
     """
     AnswerSessionQuery: _grpc.UnaryUnaryMultiCallable[_session_pb2.AnswerSessionQueryRequest, _session_pb2.AnswerSessionQueryResponse]
     """Returns the result of a query to the relay that sent it. A late result is discarded."""
+    ReportSendingLimit: _grpc.UnaryUnaryMultiCallable[_session_pb2.ReportSendingLimitRequest, _session_pb2.ReportSendingLimitResponse]
+    """Raises the alarm "sending-limit" for an account whose mail a gateway has refused. The alarm
+    names the account for an hour. Nodes before release 0.8.0 return UNIMPLEMENTED.
+    """
     UnregisterGateway: _grpc.UnaryUnaryMultiCallable[_session_pb2.UnregisterGatewayRequest, _session_pb2.UnregisterGatewayResponse]
     """Records that a gateway has stopped, so that it is not reported as unreachable."""
 
@@ -72,6 +76,10 @@ class SessionServiceAsyncStub(SessionServiceStub):
     """
     AnswerSessionQuery: _aio.UnaryUnaryMultiCallable[_session_pb2.AnswerSessionQueryRequest, _session_pb2.AnswerSessionQueryResponse]  # type: ignore[assignment]
     """Returns the result of a query to the relay that sent it. A late result is discarded."""
+    ReportSendingLimit: _aio.UnaryUnaryMultiCallable[_session_pb2.ReportSendingLimitRequest, _session_pb2.ReportSendingLimitResponse]  # type: ignore[assignment]
+    """Raises the alarm "sending-limit" for an account whose mail a gateway has refused. The alarm
+    names the account for an hour. Nodes before release 0.8.0 return UNIMPLEMENTED.
+    """
     UnregisterGateway: _aio.UnaryUnaryMultiCallable[_session_pb2.UnregisterGatewayRequest, _session_pb2.UnregisterGatewayResponse]  # type: ignore[assignment]
     """Records that a gateway has stopped, so that it is not reported as unreachable."""
 
@@ -119,6 +127,16 @@ class SessionServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_session_pb2.AnswerSessionQueryResponse, _abc.Awaitable[_session_pb2.AnswerSessionQueryResponse]]:
         """Returns the result of a query to the relay that sent it. A late result is discarded."""
+
+    @_abc_1.abstractmethod
+    def ReportSendingLimit(
+        self,
+        request: _session_pb2.ReportSendingLimitRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_session_pb2.ReportSendingLimitResponse, _abc.Awaitable[_session_pb2.ReportSendingLimitResponse]]:
+        """Raises the alarm "sending-limit" for an account whose mail a gateway has refused. The alarm
+        names the account for an hour. Nodes before release 0.8.0 return UNIMPLEMENTED.
+        """
 
     @_abc_1.abstractmethod
     def UnregisterGateway(

@@ -152,6 +152,7 @@ def test_processes_export_readiness_and_expiry_times(mail: MailHost) -> None:
         ("smtpd_sasl_type=cyrus", "failed", ["-P", "/inet/smtpd_sasl_type=dovecot"]),
         ("smtpd_tls_key_file=/missing.pem", "failed", ["does not exist", "mail.key"]),
         ("smtpd_recipient_restrictions=", "warning", ["add `check_policy_service inet:"]),
+        ("smtpd_end_of_data_restrictions=", "warning", ["policy_context=sending_limit }"]),
         ("recipient_delimiter=", "warning", ["recipient_delimiter=+"]),
         ("smtpd_forbid_bare_newline=no", "warning", ["smuggling", "bare_newline=normalize"]),
         ("line_length_limit=2048", "warning", ["tokens", "line_length_limit="]),
@@ -165,6 +166,25 @@ def test_wrong_parameters(mail: MailHost, change: str, status: str, parts: list[
         report = mail.run_doctor("postfix")
     report.expect(status, *parts)
     assert len(report.describe("failed") + report.describe("warning")) == 1
+
+
+def test_restrictions_that_skip_the_sending_limit(mail: MailHost) -> None:
+    """An earlier permit, an override and a missing policy context each let mail pass uncounted."""
+    name = "smtpd_end_of_data_restrictions"
+    correct = Postfix(mail.etc).parameters[name]
+    changes = (
+        [f"{name}=permit_sasl_authenticated, {correct}"],
+        [f"{name}={correct.replace('policy_context=sending_limit', '')}"],
+        ["-P", f"127.0.0.1:{mail.postfix.submission_port}/inet/{name}="],
+    )
+    for change in changes:
+        with mail.change_postfix(*change):
+            mail.run_doctor("postfix").expect("warning", "sending limits do not apply")
+
+
+def test_a_sending_limit_is_recommended(mail: MailHost) -> None:
+    """A new cluster has no limit for SMTP, and the advice is the command that sets one."""
+    mail.run_doctor("cluster").expect("warning", "stolen password", "send_recipients_per_hour=")
 
 
 def test_a_misconfigured_postfix_gets_no_test_message(mail: MailHost) -> None:

@@ -51,7 +51,8 @@ RPCS_BY_PERMISSIONS = {
     "modify provision": "WriteDocuments CreateMailbox UpdateMailbox",
     "login provision": "GetLoginState",
     # No single permission allows these.
-    "": "UpdateOutOfOffice WatchSessionQueries AnswerSessionQuery UnregisterGateway",
+    "": """UpdateOutOfOffice WatchSessionQueries AnswerSessionQuery UnregisterGateway
+        ReportSendingLimit""",
 }
 ACCEPTED = {rpc: key.split() for key, rpcs in RPCS_BY_PERMISSIONS.items() for rpc in rpcs.split()}
 OWN = "nobody@example.org"

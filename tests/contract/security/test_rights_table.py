@@ -203,7 +203,7 @@ REFUSING = """
     CreateAccount UpdateAccount DeleteAccount ListAccounts DeliverMessages WatchShard
     ListDueDocuments SetPassword DeletePassword ListPasswords ExportPasswords CheckPassword
     DisableAccount EnableAccount GetLoginState RecordLogin SetAlias DeleteAlias GetAlias LookUpName
-    SearchNames GetDeliveryCapabilities ListGatewayListeners
+    SearchNames GetDeliveryCapabilities ListGatewayListeners ReportSendingLimit
     ListAliases ListGateways QueryGateway WatchSessionQueries AnswerSessionQuery UnregisterGateway
 """
 BATCH_FIELDS = {

@@ -38,9 +38,12 @@ def test_sending_without_a_relay(tmp_path: Path, monkeypatch: pytest.MonkeyPatch
         while (result := run_line(schedule, MESSAGE)).exit_code == 0:
             time.sleep(0.1)  # The gateway has yet to receive the new map.
         assert "1 recipients per hour" in result.output
+        assert run_line("settings get send_limits_all_mail").stdout.strip() == "yes"
+        while "limit within the last hour: alice" not in run_line("cluster status").output:
+            time.sleep(0.1)
         limits = json.loads(run_line("account sending-limits alice --per-hour 5000 -o json").stdout)
-        assert [(each["limit"], each["source"]) for each in limits] == [
-            (5_000, "account"),
-            (10_000, "cluster"),
+        assert [(each["limit"], each["source"], each["scope"]) for each in limits] == [
+            (5_000, "account", "all"),
+            (10_000, "cluster", "api"),
         ]
         assert run_line(schedule, MESSAGE).exit_code == 0

@@ -58,8 +58,8 @@ class PostfixSettings(AddressSettings):
     dovecot`); disabled if empty.
     """
     postfix_policy_address: ListenerAddress = ""
-    """HOST:PORT or Unix socket path on which to answer the quota checks of Postfix
-    (`check_policy_service`); disabled if empty.
+    """HOST:PORT or Unix socket path on which to answer Postfix's checks of quotas and sending
+    limits (`check_policy_service`); disabled if empty.
     """
     over_quota_action: _OverQuotaAction = "552 5.2.2 Mailbox is full"
     """The access(5) action that Postfix receives for a full mailbox.

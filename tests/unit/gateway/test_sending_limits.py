@@ -1,0 +1,320 @@
+"""Tests that SMTP submission, redirects and the API share the sending limit of an account."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import time
+from collections.abc import AsyncIterator
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+from typing import Any
+
+import pytest
+import pytest_asyncio
+
+from api_site import ApiSite, run_api_site
+from filtered_mail import DELIVERED, FilteringGateway, RecordingRelay, User, make_message
+from mailraft.accounts.renaming.account import rename_account
+from mailraft.accounts.submissions import limiter, limits
+from mailraft.client import AsyncClient, Consistency, PutDocument, errors
+from mailraft.cluster.doctor.redaction import Redactor
+from mailraft.cluster.ops.operator import AdminClient
+from mailraft.cluster.process.gateway import load_filter_options
+from mailraft.cluster.process.settings import GatewaySettings
+from mailraft.gateway.postfix.sending_limit import UNAVAILABLE_ACTION
+from mailraft.node.common.limited_accounts import ACCOUNTS_MAX, ALARM_DURATION_S, LimitedAccounts
+from mailraft.v1.cluster_pb2 import LevelPolicy
+from mailraft.v1.document_pb2 import Document
+from mailraft.wire.addresses import sasl_username
+from mailraft.wire.credentials import Credentials
+from mailraft.wire.submissions import LIMITS_DOCUMENT
+from scripted_relay import wait_until
+
+on_module_loop = pytest.mark.asyncio(loop_scope="module")
+ACCEPTED = "DUNNO"
+ARCHIVE = "archive@example.com"
+REDIRECT = 'redirect "friend@example.com";'
+_instances = itertools.count()
+
+
+class LimitSite:
+    """Two gateways, whose global script redirects the mail with the subject "archived"."""
+
+    def __init__(self, api: ApiSite) -> None:
+        self.api = api
+        self.client = api.connect()
+        self.relay = RecordingRelay()
+        self.addresses: list[dict[str, str]] = []
+
+    async def ask(self, name: str, recipients: int = 1, gateway: int = 0, **more: str) -> str:
+        """Return the action for the policy request that Postfix makes after the data."""
+        attributes = {
+            "request": "smtpd_access_policy",
+            "protocol_state": "END-OF-MESSAGE",
+            "policy_context": "sending_limit",
+            "sasl_username": sasl_username(name),
+            "recipient_count": recipients,
+            "instance": next(_instances),
+            **more,
+        }
+        host, _, port = self.addresses[gateway]["postfix_policy"].rpartition(":")
+        reader, writer = await asyncio.open_connection(host, int(port))
+        try:
+            lines = "".join(f"{key}={value}\n" for key, value in attributes.items())
+            writer.write(f"{lines}\n".encode())
+            return (await reader.readline()).decode().strip().removeprefix("action=")
+        finally:
+            writer.close()
+
+    async def deliver(self, message: bytes, user: User, gateway: int = 0) -> None:
+        """Deliver a message over LMTP, which must accept it."""
+        port = int(self.addresses[gateway]["lmtp"].rpartition(":")[2])
+        lmtp = FilteringGateway(self.client, port, None)
+        assert await lmtp.send(message, user.address) == [DELIVERED]
+
+    async def submit(self, user: User, recipients: int = 1) -> None:
+        """Schedule a message through the API."""
+        to = [f"friend{number}@example.com" for number in range(recipients)]
+        raw = f"From: {user.address}\r\n\r\nHello\r\n".encode()
+        later = datetime.now(UTC) + timedelta(hours=1)
+        await self.client.send(user.name, raw, rcpt_to=to, send_at=later)
+
+    async def create_user(self, per_hour: int | None, script: str = "") -> User:
+        """Create an account, with a limit unless that is None."""
+        user = await User.create(self.client, script)
+        if per_hour is not None:
+            await limits.set_limits(self.client, user.name, {"per_hour": per_hour})
+        return user
+
+    async def read_count(self, name: str) -> int:
+        """Return the recipients of the last hour."""
+        found = await self.client.get_documents(
+            name, [limits.USAGE_DOCUMENT], consistency=Consistency.LINEARIZABLE
+        )
+        usage = limits.SendingUsage(found.get(limits.USAGE_DOCUMENT), round(time.time() * 1000))
+        return usage.count(limits.HOUR_MS)
+
+    async def list_alarmed_accounts(self) -> list[str]:
+        """Return the accounts that the alarm names."""
+        credentials = Credentials(self.api.certs, "admin")
+        async with AdminClient(self.api.addresses["node"], credentials) as operator:
+            alarms = {each.id: each.message for each in (await operator.status()).alarms}
+        return alarms.get("sending-limit", "").partition(": ")[2].split(", ")
+
+
+@pytest_asyncio.fixture(scope="module", loop_scope="module")
+async def site(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[LimitSite]:
+    """Yield a running site."""
+    directory: Path = tmp_path_factory.mktemp("limits")
+    script = directory / "archive.sieve"
+    script.write_text(
+        f'require "copy"; if header :is "subject" "archived" {{ redirect :copy "{ARCHIVE}"; }}'
+    )
+    settings = GatewaySettings(server="x:1", insecure=True, sieve_before=[script])
+    async with run_api_site(directory, gateways=0) as api:
+        running = LimitSite(api)
+        for _ in range(2):
+            await api.start_gateway(
+                domains=["example.org"],
+                lmtp="127.0.0.1:0",
+                postfix_policy="127.0.0.1:0",
+                smtp_relay=running.relay,
+                filtering=load_filter_options(settings),
+            )
+            running.addresses.append(dict(api.addresses))
+        yield running
+
+
+@on_module_loop
+async def test_all_mail_shares_one_count(site: LimitSite) -> None:
+    """Each way of sending sees the others, and a redirect above the limit keeps the message."""
+    user = await site.create_user(5, REDIRECT)
+    await site.submit(user, 2)
+    assert await site.ask(user.name, 2) == ACCEPTED
+    assert (await site.ask(user.name, 2, gateway=1)).startswith("450 4.7.1 Sending limit: ")
+    assert (await site.ask(user.name, 6)).startswith("554 5.7.1 ")
+    await site.deliver(make_message(), user, gateway=1)
+    assert (await site.relay.receive())[0].recipient == "friend@example.com"
+    assert await user.count_messages() == {"Sent": 1}
+
+    await site.deliver(make_message(), user)
+    [kept] = await user.fetch()
+    assert b"X-Sieve-Error" in kept
+    assert "5 recipients per hour" in (await user.read_errors())[0]
+    await wait_until(user.has_empty_queue)
+    assert site.relay.sent.empty()
+    with pytest.raises(errors.RateLimitedError):
+        await site.submit(user)
+    assert await site.read_count(user.name) == 5
+
+
+@on_module_loop
+async def test_concurrent_senders_get_exactly_the_limit(site: LimitSite) -> None:
+    """Two gateways neither exceed the limit nor refuse mail below it."""
+    user = await site.create_user(7)
+    actions = await asyncio.gather(*(site.ask(user.name, gateway=n % 2) for n in range(12)))
+    assert sorted(each[:5] for each in actions) == ["450 4"] * 5 + [ACCEPTED] * 7
+
+
+@on_module_loop
+async def test_concurrent_redirects_lose_no_mail(site: LimitSite) -> None:
+    """No delivery is deferred, and each message is either redirected or kept."""
+    user = await site.create_user(4, REDIRECT)
+    await asyncio.gather(*(site.deliver(make_message(), user, n % 2) for n in range(10)))
+    for _ in range(4):
+        await site.relay.receive()
+    assert await user.count_messages() == {"INBOX": 6}
+
+
+@on_module_loop
+async def test_a_retry_is_counted_once(site: LimitSite) -> None:
+    """Another gateway recognizes a retry, even if the first attempt has used up the limit."""
+    user = await site.create_user(3, REDIRECT)
+    message = make_message()
+    for gateway in (0, 1):
+        await site.deliver(message, user, gateway)
+    await site.relay.receive()
+    for gateway in (0, 1):
+        assert await site.ask(user.name, 2, gateway, instance="a.1", queue_id="Q") == ACCEPTED
+    assert await site.read_count(user.name) == 3
+    assert await site.ask(user.name, instance="a.2", queue_id="Q") != ACCEPTED
+
+
+@on_module_loop
+async def test_a_global_redirect_is_not_limited(site: LimitSite) -> None:
+    """The administrator's archive gets its copy although the user may send nothing."""
+    user = await site.create_user(0, REDIRECT)
+    await site.deliver(make_message(subject="archived"), user)
+    assert (await site.relay.receive())[0].recipient == ARCHIVE
+    assert await user.count_messages() == {"INBOX": 1}
+
+
+@on_module_loop
+async def test_defaults_and_earlier_limits_refuse_nothing(site: LimitSite) -> None:
+    """Mail that 0.7.0 accepted is neither refused nor counted until a limit is set again."""
+    user = await site.create_user(None, REDIRECT)
+    assert await site.ask(user.name, 20_000) == ACCEPTED
+    released = PutDocument(LIMITS_DOCUMENT, b'{"per_hour": 0, "per_day": null}')
+    await site.client.write_documents(user.name, [released])
+    assert await site.ask(user.name) == ACCEPTED
+    await site.deliver(make_message(), user)
+    await site.relay.receive()
+    assert await site.read_count(user.name) == 0
+    await limits.set_limits(site.client, user.name, {"per_hour": 0})
+    assert (await site.ask(user.name)).startswith("554 ")
+
+
+def test_the_limits_of_the_cluster_need_their_setting() -> None:
+    """With the setting, an account's own limit takes precedence, and no default applies."""
+    policy = LevelPolicy(send_recipients_per_hour=10)
+    assert limits.SendingLimits().resolve_for_all_mail(policy) == {}
+    policy.send_limits_all_mail = True
+    assert limits.SendingLimits().resolve_for_all_mail(policy) == {limits.HOUR_MS: 10}
+    assert limits.SendingLimits(per_hour=50).resolve_for_all_mail(policy) == {limits.HOUR_MS: 50}
+
+
+@on_module_loop
+async def test_other_requests_are_not_counted(site: LimitSite) -> None:
+    """Only the end of a message from a known user counts, and only with the policy context."""
+    user = await site.create_user(0)
+    assert await site.ask("") == ACCEPTED
+    assert await site.ask("nobody, at all") == ACCEPTED
+    assert await site.ask(user.name, protocol_state="RCPT") == ACCEPTED
+    assert await site.ask(user.name, policy_context="") == ACCEPTED
+    assert await site.ask(user.name, recipient_count="-1") != ACCEPTED
+    assert await site.ask(user.address) != ACCEPTED
+
+
+@on_module_loop
+async def test_a_rename_keeps_the_count(site: LimitSite) -> None:
+    """A session that has logged in under the old name is counted for the renamed account."""
+    user = await site.create_user(3)
+    assert await site.ask(user.name, 2) == ACCEPTED
+    await rename_account(site.client, user.name, "new, name", operator=site.client)
+    assert await site.ask(user.name) == ACCEPTED
+    assert (await site.ask("new, name")).startswith("450 ")
+
+
+@on_module_loop
+@pytest.mark.parametrize("behind_ms", [2 * limits.HOUR_MS, 2 * limits.DAY_MS])
+async def test_a_clock_that_is_behind_resets_no_count(
+    site: LimitSite, monkeypatch: pytest.MonkeyPatch, behind_ms: int
+) -> None:
+    """Such a gateway sees the counts of the others, and they see its counts."""
+    user = await site.create_user(3)
+    assert await site.ask(user.name) == ACCEPTED
+    with monkeypatch.context() as patch:
+        wrong_ms = round(time.time() * 1000) - behind_ms
+        patch.setattr(limiter, "now_ms", lambda: wrong_ms)
+        patch.setattr("mailraft.accounts.submissions.counting.now_ms", lambda: wrong_ms)
+        assert await site.ask(user.name) == ACCEPTED
+        await site.submit(user)
+        assert await site.ask(user.name) != ACCEPTED
+    assert await site.read_count(user.name) == 3
+
+
+def test_a_write_from_the_far_future_blocks_no_account() -> None:
+    """After the clock of a shard has been rewound, the gateway's own clock applies."""
+    usage = Document(modified_time_ms=400 * limits.DAY_MS)
+    assert limits.choose_counting_time_ms(usage, limits.DAY_MS) == limits.DAY_MS
+
+
+@on_module_loop
+@pytest.mark.parametrize("has_replica", [True, False])
+async def test_mail_that_cannot_be_counted_is_deferred(
+    site: LimitSite, monkeypatch: pytest.MonkeyPatch, has_replica: bool
+) -> None:
+    """Without a leader, only an account that is known to have no limit can send."""
+    limited = await site.create_user(5)
+    unlimited = await site.create_user(None)
+    read = AsyncClient.get_documents
+
+    async def read_without_leader(*arguments: Any, consistency: Consistency) -> Any:
+        if consistency is not Consistency.LOCAL or not has_replica:
+            raise errors.NoLeaderError
+        return await read(*arguments, consistency=consistency)
+
+    monkeypatch.setattr(AsyncClient, "get_documents", read_without_leader)
+    assert await site.ask(limited.name) == UNAVAILABLE_ACTION
+    assert await site.ask(unlimited.name) == (ACCEPTED if has_replica else UNAVAILABLE_ACTION)
+
+
+@on_module_loop
+async def test_the_alarm_names_the_accounts(site: LimitSite) -> None:
+    """Each way of sending raises the alarm, but a limit that applies only to the API does not."""
+    paced = await site.create_user(None)
+    await site.submit(paced, 1_000)
+    with pytest.raises(errors.RateLimitedError):
+        await site.submit(paced)
+    smtp, sieve, api = [await site.create_user(1, REDIRECT) for _ in range(3)]
+    for user in (smtp, sieve, api):
+        assert await site.ask(user.name) == ACCEPTED
+    await site.ask(smtp.name)
+    await site.deliver(make_message(), sieve)
+    with pytest.raises(errors.RateLimitedError):
+        await site.submit(api)
+
+    async def names_all() -> bool:
+        return {smtp.name, sieve.name, api.name} <= set(await site.list_alarmed_accounts())
+
+    await wait_until(names_all)
+    assert paced.name not in await site.list_alarmed_accounts()
+
+
+def test_the_alarm_is_bounded_and_ends() -> None:
+    """A node keeps the latest accounts for a limited time."""
+    time_s = 0.0
+    accounts = LimitedAccounts(lambda: time_s)
+    names = [f"user{number}" for number in range(ACCOUNTS_MAX + 1)]
+    for name in names:
+        accounts.add(name)
+    assert accounts.list_current() == names[1:]
+    time_s += ALARM_DURATION_S
+    assert accounts.list_current() == []
+
+
+def test_a_debug_bundle_names_no_account() -> None:
+    """The names in the alarm need not look like addresses."""
+    status = {"alarms": [{"alarm": "sending-limit", "message": "these accounts: anna, bob"}]}
+    assert "anna" not in str(Redactor({}).redact_value(status))
