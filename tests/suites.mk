@@ -10,6 +10,7 @@ MINUTES ?= 60
 SEARCHES ?= 5000
 SCRIPTS ?= 2000
 MAILS ?= 5000
+NOTIFICATIONS ?= 10000
 ACCOUNTS ?= 2000
 PAIRS ?= 10000
 
@@ -185,6 +186,10 @@ build/jmap-jam/.installed: $(addprefix tests/compat/examples/jmap_jam/,package.j
 examples: $(VENV) ## run the Node examples, the Python examples, a JMAP client and the code in docs/api.md (needs npm, Postfix and root)
 	@if command -v npm >/dev/null; then $(MAKE) --silent build/node-example/.installed build/postal-mime/.installed build/jmap-jam/.installed; fi
 	@$(PYTEST) tests/compat/examples -k "not test_go"
+
+.PHONY: notifications
+notifications: $(VENV) ## send mail with the notification example through Postfix, and print its rate and CPU time (root; NOTIFICATIONS)
+	@NOTIFICATIONS=$(NOTIFICATIONS) $(PYTEST) -s tests/compat/examples/test_notifications.py
 
 .PHONY: go-example
 go-example: $(VENV) ## build and run the Go example (needs the Debian packages that docs/api.md lists)
