@@ -13,6 +13,7 @@ from mailraft.accounts.shared_calls import SharedDocuments
 from mailraft.accounts.submissions.limits import set_limits
 from mailraft.client import PutDocument, errors
 from mailraft.client.ids import request_ids
+from mailraft.gateway.queue import attempt
 from released_mail import ANNA, CAROL, DAVE, ReleaseSite, run_release_site
 from scripted_relay import wait_until
 from store_calls import record_store_calls
@@ -69,21 +70,26 @@ async def test_cancelled_caller_strands_no_other(
     assert list((await documents.read(["notes/a", "notes/b"])).found) == ["notes/b"]
 
 
-async def test_remembered_mail_is_not_sent_after_a_change(site: ReleaseSite) -> None:
+@pytest.mark.parametrize("expected", ["CANCELLED", "FAILED 5.7.1"])
+async def test_remembered_mail_is_not_sent_after_a_change(
+    site: ReleaseSite, monkeypatch: pytest.MonkeyPatch, expected: str
+) -> None:
     """Mail that waits in the gateway's memory obeys a cancellation and a disabled account."""
+    monkeypatch.setattr(attempt, "_STORE_TIME_MAX_AGE_S", 3_600)  # A slow test reads no entry.
     await site.start_gateway(concurrency=1, poll_interval_s=3_600)
     gate = site.relay.gates["."] = asyncio.Event()
     await site.send(CAROL)
     await wait_until(lambda: site.relay.waiting)
-    cancelled = await site.send(DAVE)
-    refused = await site.send(DAVE)
-    await site.client.cancel_submission(ANNA, cancelled.id)
-    await site.client.disable_account(ANNA)
+    stopped = await site.send(DAVE)
+    await site.send(CAROL)  # The queue is not empty until the only worker has passed `stopped`.
+    if expected == "CANCELLED":
+        await site.client.cancel_submission(ANNA, stopped.id)
+    else:
+        await site.client.disable_account(ANNA)
     gate.set()
     await site.wait_for_queue()
-    assert len(site.relay.messages) == 1
-    assert await site.read_status(cancelled) == ["CANCELLED"]
-    assert await site.read_status(refused) == ["FAILED 5.7.1"]
+    assert not any(DAVE in each for each in site.relay.commands)
+    assert await site.read_status(stopped) == [expected]
 
 
 async def test_status_is_stored_without_the_entry(site: ReleaseSite) -> None:
