@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import aclosing
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
 import pytest
@@ -94,6 +95,19 @@ async def test_a_failure_at_acceptance_has_an_event(site: ReleaseSite) -> None:
     await site.wait_for_queue()
     events = await read_submission_events(site.client, cursor)
     assert summarize(events) == ["FAILED zoe 5.4.4", "DELIVERED bob 2.0.0"]
+
+
+@pytest.mark.slow
+async def test_an_expiry_has_an_event(site: ReleaseSite) -> None:
+    """Mail that is still deferred at its expiry time is reported without a further attempt."""
+    cursor = await start_feed(site.client)
+    site.relay.replies = {"RCPT": ["450 4.2.0 wait"]}
+    await site.send(CAROL, labels=LABELS, expire_at=datetime.now(UTC) + timedelta(seconds=2))
+    await site.wait_for_queue()
+    # On a slow machine, the mail can expire before its first attempt.
+    *earlier, last = await read_submission_events(site.client, cursor)
+    assert summarize(earlier) in ([], ["DEFERRED carol 4.2.0"])
+    assert (last.cause, last.submission.labels) == (ChangeCause.SUBMISSION_EXPIRED, LABELS)
 
 
 async def test_a_deletion_from_the_queue_has_an_event(site: ReleaseSite) -> None:
