@@ -306,7 +306,8 @@ async def test_redirect_through_the_queue(user, attempts):
         await user.receive_message()
         assert await attempts.get() == "done"
 
-    tunneled = " ".join(["GetDocuments"] * 3 + ["WriteDocuments"] * 3)
+    # One of the reads is for the account's sending limits.
+    tunneled = " ".join(["GetDocuments"] * 4 + ["WriteDocuments"] * 3)
     check_cost(await user.measure(redirect), Cost(3, "GetAccount", tunneled))
 
 

@@ -52,8 +52,9 @@ BOUNDED_KEYS = {
     "mime/imap/envelope.py _format_short_field",
     "sieve/posix_regex.py _get_cache_entry",
 }
-# These hold a channel for each peer, the complete table of domains, and one report.
-UNREGISTERED_CLASSES = {"ChannelCache", "DomainCache", "StatusReportCache"}
+# These hold a channel for each peer, the complete table of domains, the connections that the relay
+# allows, and one report.
+UNREGISTERED_CLASSES = {"ChannelCache", "DomainCache", "SessionCache", "StatusReportCache"}
 FUNCTION_CACHE_ENTRIES_MAX = 8_192
 _FIXED_SIZE_TYPE = re.compile(r"int|bool|float|Descriptor|type\[\w+\]|[\w.]+\.ValueType")
 _CACHETOOLS_CLASS = re.compile(r"(cachetools\.)?(LRU|LFU|TTL|TLRU|FIFO|RR)Cache(\[.*\])?")
