@@ -63,7 +63,7 @@ class ActionList:
             # This keep repeats a `fileinto`, whose flags `finish` will use.
             _merge_into(self._pending, key, action)
 
-    def notify(self, notification: Notification) -> None:
+    def notify(self, notification: Notification, script_index: int) -> None:
         """Add a notification for those of its recipients that do not get an earlier one."""
         notified = self._committed.keys() | self._pending.keys()
         to, cc = (
@@ -71,7 +71,7 @@ class ActionList:
             for addresses in (notification.to, notification.cc)
         )
         for recipient in (*to, *cc):
-            self.add(Notify(recipient, replace(notification, to=to, cc=cc)))
+            self.add(Notify(recipient, replace(notification, to=to, cc=cc), script_index))
 
     def cancel_notifications(self, is_cancelled: Callable[[Notification], bool]) -> None:
         """Remove some notifications of the current script."""

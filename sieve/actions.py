@@ -1,8 +1,16 @@
-"""The actions that a run of Sieve scripts produces, and that its caller executes."""
+"""The actions that a run of Sieve scripts produces, and that its caller executes.
+
+An action that can send mail has a `script_index`. That is the position, among the scripts of the
+run, of the one that has asked for it, or PERSONAL_INDEX.
+"""
 
 from __future__ import annotations
 
 from dataclasses import dataclass, field
+from typing import Final
+
+# The user has written the action outside the sequence of scripts, such as in a personal include.
+PERSONAL_INDEX: Final = -1
 
 
 @dataclass(frozen=True, slots=True)
@@ -26,10 +34,7 @@ class Store:
 
 @dataclass(frozen=True, slots=True)
 class Redirect:
-    """Forward the message to an address. `header` has the same meaning as in `Store`.
-
-    `script_index` is the position, among the scripts of the run, of the one that has asked for it.
-    """
+    """Forward the message to an address. `header` has the same meaning as in `Store`."""
 
     address: str
     header: bytes | None = None
@@ -42,6 +47,7 @@ class Reject:
 
     reason: str
     in_protocol: bool = False
+    script_index: int = field(default=0, compare=False)
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,6 +66,7 @@ class Vacation:
     sender: str | None = None
     addresses: tuple[str, ...] = ()
     is_mime: bool = False
+    script_index: int = field(default=0, compare=False)
 
 
 @dataclass(frozen=True, slots=True)
@@ -87,6 +94,7 @@ class Notify:
 
     recipient: str
     notification: Notification
+    script_index: int = field(default=0, compare=False)
 
 
 @dataclass(frozen=True, slots=True)

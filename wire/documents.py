@@ -160,7 +160,7 @@ KINDS: Final = (
     ),
     # ---- Submissions
     SUBMISSIONS := DataKind(
-        description="the counters and indexes of submissions",
+        description="the indexes of submissions",
         patterns=(submissions.PREFIX,),
         collections=("$submissions", "$submissions/batches", "$submissions/message-ids"),
         # Without its record, a repeated request would send a mail again.
@@ -185,6 +185,15 @@ KINDS: Final = (
         patterns=(submissions.LIMITS_DOCUMENT,),
         collections=("$submissions",),
         read_only_roles=("gateway", "service"),
+        web_access=WebAccess.READ,
+    ),
+    SENDING_COUNTS := replace(
+        SUBMISSIONS,
+        description="the counts for sending limits",
+        patterns=(submissions.USAGE_DOCUMENT, submissions.COUNTED_DOCUMENT),
+        collections=("$submissions",),
+        # The web process counts the forwarding addresses that a user adds.
+        web_access=WebAccess.READ_AND_WRITE,
     ),
     # A service that renames an account writes the floor, even if that has never sent mail.
     SUBMISSION_FLOOR := DataKind(

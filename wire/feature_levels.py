@@ -157,7 +157,7 @@ RESERVED_COLLECTIONS = 7
 SUBMISSION_EVENTS = 7
 # Gateways keep suppression lists, and mail can expire, be cancelled late and have no Sent copy.
 SENDING_OPTIONS = 7
-# The sending limits of the cluster can apply to SMTP submission and to redirects.
+# The sending limits of the cluster can apply to SMTP submission, Sieve and forwarding.
 SHARED_SENDING_LIMITS = 7
 # This table maps each feature level to the release that introduced it.
 VERSIONS = MappingProxyType(

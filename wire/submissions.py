@@ -13,6 +13,8 @@ from mailraft.wire import feature_levels, limits
 # Applications have been free to name their own documents "submissions/...".
 PREFIX: Final = "$submissions/"
 LIMITS_DOCUMENT: Final = f"{PREFIX}limits"
+USAGE_DOCUMENT: Final = f"{PREFIX}usage"
+COUNTED_DOCUMENT: Final = f"{PREFIX}counted"
 FLOOR_DOCUMENT: Final = f"{PREFIX}floor"
 SUPPRESSION_SWITCH: Final = f"{PREFIX}suppression/enabled"
 # The addresses of a suppression list are spread evenly, because one collection is too small.

@@ -1,10 +1,15 @@
 """Reads and sets the forwarding of the caller's own account, or of one that the caller manages.
 
 The addresses are stored in the account, so a user never replaces an alias that an admin has set.
+
+Each address that a user adds counts towards the sending limit, so that a stolen password cannot
+reach ever new recipients. Counting each forwarded message was rejected. Postfix expands the
+addresses in a table lookup, which names no message, and a refusal would delay or bounce the mail.
 """
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Sequence
 from functools import partial
 from typing import Final, NamedTuple
@@ -16,10 +21,16 @@ from mailraft.accounts.addresses.directory import (
     with_forwarding,
 )
 from mailraft.accounts.administration.context import AdminContext, check_etag
-from mailraft.accounts.administration.errors import InvalidValueError
+from mailraft.accounts.administration.errors import AuthorityLimitError, InvalidValueError
 from mailraft.accounts.administration.target_updates import TargetUpdate
 from mailraft.accounts.conflicts import retry_on_conflict
+from mailraft.accounts.submissions.limiter import SendingLimiter, SendingRefusedError
+from mailraft.client import Consistency, errors
+from mailraft.v1.account_pb2 import Account
+from mailraft.wire import feature_levels
 from mailraft.wire.addresses import MailAddress
+
+log = logging.getLogger(__name__)
 
 TARGETS_MAX: Final = 20
 _CHECKED_DOMAINS_MAX: Final = 20
@@ -70,6 +81,8 @@ async def _set_forwarding(
             raise InvalidValueError(
                 f"{each} is an address of this account; keep a copy instead", "targets"
             )
+    if context.user is not None and context.user.account_id == account.account_id:
+        await _count_new_targets(context, account, entry.targets)
     # The targets could otherwise send as this user, and as every alias that includes the user.
     attributes = with_forwarding(account, entry.targets, keep_copy=keep_copy, send_as=False)
     await context.client.update_account(entry.name, attributes=attributes, etag=account.etag)
@@ -80,3 +93,28 @@ async def _set_forwarding(
         for domain in domains
         if (alias := await directory.find_name(f"{entry.name}@{domain}")) and not alias.is_account
     ]
+
+
+async def _count_new_targets(
+    context: AdminContext, account: Account, targets: Sequence[str]
+) -> None:
+    """Count the addresses that a user adds as recipients, or raise AuthorityLimitError."""
+    added = sorted(set(targets).difference(forwarding_targets(account)))
+    if not added:
+        return
+    cluster_map = await context.client.cluster_map()
+    if cluster_map.feature_level < feature_levels.SHARED_SENDING_LIMITS:
+        return  # A node of 0.7.0 does not let the role web use the counts.
+    limiter = SendingLimiter(context.client)
+    try:
+        await limiter.read_limits(account.account_id, Consistency.LEASE)
+    except errors.PermissionDeniedError as error:
+        # Behind a router of 0.7.0, accounts without any limit must still be able to forward.
+        log.warning("the sending limit is not applied to a forwarding address: %s", error)
+        return
+    key = repr((account.etag, added)).encode()
+    try:
+        await limiter.count(account.account_id, key, len(added))
+    except SendingRefusedError as error:
+        reason = f"each new forwarding address counts towards the sending limit: {error}"
+        raise AuthorityLimitError(reason, "targets") from None

@@ -1,6 +1,8 @@
 """Applies the sending limits to mail that has no submission record, and reports refusals.
 
-A message from SMTP submission or a redirect adds to the same counts as a submission of the API.
+SMTP submission, the mail of a user's Sieve script and a new forwarding address add to the same
+counts as a submission of the API.
+
 The same write remembers a key of the message, so that no gateway counts a retry again. A message
 that fails after it has been counted stays in the counts, which errs on the side of the limit.
 
@@ -28,13 +30,12 @@ from mailraft.accounts.submissions.limits import (
     choose_counting_time_ms,
 )
 from mailraft.client import AsyncClient, Consistency, LevelNotMetError, PutDocument, errors
-from mailraft.wire import feature_levels, submissions
+from mailraft.wire import feature_levels
 from mailraft.wire.caches import BudgetedTtlCache
-from mailraft.wire.submissions import LIMITS_DOCUMENT
+from mailraft.wire.submissions import COUNTED_DOCUMENT, LIMITS_DOCUMENT
 
 log = logging.getLogger(__name__)
 
-COUNTED_DOCUMENT: Final = f"{submissions.PREFIX}counted"
 KEYS_MAX: Final = 100  # By default, Postfix runs this many SMTP servers.
 REPORT_INTERVAL_S: Final = 60.0
 REPORT_TIMEOUT_S: Final = 3.0
@@ -50,7 +51,7 @@ class SendingRefusedError(Exception):
 
 
 class SendingLimiter:
-    """Counts the SMTP submissions and the redirects of one gateway, and raises the alarm."""
+    """Counts the recipients that have no submission record, and raises the alarm."""
 
     def __init__(self, client: AsyncClient) -> None:
         self._client = client

@@ -3,8 +3,8 @@
 The counts are one document, which changes only on the condition of its etag. The limits therefore
 hold with any number of gateways.
 
-The API and JMAP are always limited. SMTP submission and redirects were unlimited up to 0.7.0, so
-only a limit that an administrator has set since then applies to them.
+The API and JMAP are always limited. SMTP submission, Sieve and forwarding were unlimited up to
+0.7.0, so only a limit that an administrator has set since then applies to them.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from mailraft.wire import feature_levels, submissions
 from mailraft.wire.limits import REQUEST_ID_WINDOW_MS
 from mailraft.wire.submissions import LIMITS_DOCUMENT
 
-USAGE_DOCUMENT: Final = f"{submissions.PREFIX}usage"
+USAGE_DOCUMENT: Final = submissions.USAGE_DOCUMENT
 WINDOW_KEY: Final = "sending_window_ms"  # In an error, this names the limit that was exceeded.
 _MINUTE_MS: Final = 60_000
 HOUR_MS: Final = 60 * _MINUTE_MS
@@ -53,7 +53,7 @@ class SendingLimits:
         )
 
     def resolve_for_all_mail(self, policy: LevelPolicy) -> dict[int, int]:
-        """Return those limits in effect that also apply to SMTP submission and to redirects."""
+        """Return those limits in effect that also apply to SMTP submission and to Sieve."""
         windows = (
             (HOUR_MS, self.per_hour, policy.send_recipients_per_hour),
             (DAY_MS, self.per_day, policy.send_recipients_per_day),

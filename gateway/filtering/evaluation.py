@@ -23,13 +23,13 @@ from mailraft.sieve import (
     LimitExceededError,
     MailboxInfo,
     Message,
-    Redirect,
     Result,
     Script,
     ScriptError,
     Store,
     run,
 )
+from mailraft.sieve.actions import PERSONAL_INDEX
 from mailraft.sieve.inclusions import INCLUDED_TOO_LARGE
 from mailraft.sieve.limits import INCLUDED_MAX_BYTES
 
@@ -146,10 +146,11 @@ class Evaluation:
         error.locate(self.user_script.name if self.user_script else "")
         return Result((Store(self._recipient.default_mailbox.path),), error)
 
-    def is_users_redirect(self, action: Redirect) -> bool:
-        """Return whether a redirect comes from the user's script, and not from a global one."""
-        own_index = len(self._global_scripts.before)
-        return self.user_script is not None and action.script_index == own_index
+    def is_users_script(self, script_index: int) -> bool:
+        """Return whether the user, and not an administrator, controls the source of an action."""
+        if script_index == PERSONAL_INDEX:
+            return True
+        return self.user_script is not None and script_index == len(self._global_scripts.before)
 
     async def run_in_worker(self, work: Callable[[], T]) -> T:
         """Call a function that may be slow in the worker thread of the account."""

@@ -19,6 +19,7 @@ from mailraft.accounts.scripts.out_of_office import COLLECTION, DOCUMENT, OutOfO
 from mailraft.client import AsyncClient, Consistency
 from mailraft.gateway.filtering.mailboxes import AccountMailboxes
 from mailraft.sieve import Redirect, Reject, Result, Settings, Store, Vacation
+from mailraft.sieve.actions import PERSONAL_INDEX
 from mailraft.v1.account_pb2 import Account
 from mailraft.wire.memory import process_budget
 
@@ -98,6 +99,7 @@ async def add_reply(
         # Mail that the script would have answered must not go unanswered.
         addresses=scripted[0].addresses if scripted else (),
         is_mime=bool(reply.html_body),
+        script_index=PERSONAL_INDEX,
     )
     return replace(result, actions=(*others, action))
 

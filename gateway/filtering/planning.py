@@ -65,6 +65,13 @@ NOT_FINALIZED: Final = "the cluster needs `mailraft upgrade finalize`"
 QUEUE_COLLECTION: Final = PREFIX + KIND
 ERRORS_COLLECTION: Final = ERRORS_DOCUMENT.partition("/")[0]
 _DISPOSITIONS: Final = ("redirect", "reject", "ereject")
+# The actions are counted in this order, so that an automatic reply does not displace a redirect.
+_LIMIT_FAILURES: Final = {
+    "redirect": "the message was not redirected",
+    "reject": "the message was not rejected",
+    "notify": "the notification was not sent",
+    "vacation": "the vacation reply was not sent",
+}
 
 
 @dataclass(slots=True)
@@ -113,7 +120,8 @@ class Planner:
         self._copies: dict[object, Copy] = {}
         self._outgoing: list[OutgoingMail] = []
         self._limiter = limiter
-        self._users_redirects: list[OutgoingMail] = []
+        self._users_mail: list[OutgoingMail] = []
+        self._vacation: Vacation | None = None
         self._needs_copy = False
         self._addresses = addresses
         self._incoming: IncomingMail | None = None
@@ -143,6 +151,7 @@ class Planner:
         if self._needs_copy and not self._copies:
             self._add_copy(Copy(self._recipient.default_mailbox))
         self._remember_redirects()
+        self._remember_vacation()
         await self._enqueue_outgoing()
         await self._finish()
 
@@ -297,40 +306,61 @@ class Planner:
             self._needs_copy = True
             return
         if record.add(mail.recipient):
-            self._outgoing.append(mail)
-            if self._evaluation.is_users_redirect(action):
-                self._users_redirects.append(mail)
+            self._add_outgoing(mail, action.script_index)
         else:
             cause = "the message has already been redirected to this address"
             self.plan.actions.append(ActionRecord("redirect_suppressed", cause))
             # Two users who receive a message and redirect it to each other would both drop it.
             self._needs_copy = True
 
+    def _add_outgoing(self, mail: OutgoingMail, script_index: int) -> None:
+        self._outgoing.append(mail)
+        if self._evaluation.is_users_script(script_index):
+            self._users_mail.append(mail)
+
     async def _apply_sending_limit(self) -> None:
-        """Count the user's redirects, or keep the message instead if they exceed the limit.
+        """Count the mail that the user has asked for, and withdraw what exceeds the limit.
+
+        Each kind of action has its own key, because a retry of the delivery repeats a notification
+        but omits the redirects and the reply that the account remembers.
+        """
+        for action in _LIMIT_FAILURES:
+            mails = [each for each in self._users_mail if each.action == action]
+            if mails and (cause := await self._count(action, mails)):
+                self._withdraw(action, mails, cause)
+
+    async def _count(self, action: str, mails: list[OutgoingMail]) -> str:
+        """Count some mail, and return the reason why it must not be sent, or "".
 
         The count is a write of its own. As a precondition of the delivery, it would make concurrent
         deliveries to the account fail each other.
         """
-        if not self._users_redirects:
-            return
         account = self._account
-        recipients = sorted(each.recipient for each in self._users_redirects)
-        key = self._message.request_id + repr(recipients).encode()
+        recipients = sorted(each.recipient for each in mails)
+        key = self._message.request_id + repr((action, recipients)).encode()
         try:
             await self._limiter.count(
                 account.account_id, key, len(recipients), incarnation=account.incarnation
             )
         except SendingRefusedError as error:
-            self._withdraw_redirects(str(error))
+            return str(error)
         except errors.PermissionDeniedError as error:
             # Deferring would fail in the same way until the MTA bounces the message.
-            self._withdraw_redirects(f"the gateway cannot count it: {error}")
+            return f"the gateway cannot count it: {error}"
+        return ""
 
-    def _withdraw_redirects(self, cause: str) -> None:
-        self._fail(f"the message was not redirected: {cause}")
-        self._needs_copy = True
-        self._outgoing = [each for each in self._outgoing if each not in self._users_redirects]
+    def _withdraw(self, action: str, mails: list[OutgoingMail], cause: str) -> None:
+        """Drop some outgoing mail, and keep the message, of which it may be the only trace."""
+        script = ""
+        if action == "vacation" and self._vacation is not None:
+            script = _name_source(self._vacation)
+            self._vacation = None
+        self._fail(f"{_LIMIT_FAILURES[action]}: {cause}", script)
+        self._outgoing = [each for each in self._outgoing if each not in mails]
+        # A rejection states that no copy was delivered (RFC 5429 section 2.4).
+        is_rejected = self.plan.rejection or any(each.action == "reject" for each in self._outgoing)
+        if action == "redirect" or not is_rejected:
+            self._needs_copy = True
 
     async def _read_redirect_record(self) -> memory.RedirectRecord:
         if self._redirected is None:
@@ -364,12 +394,17 @@ class Planner:
             cause = "the sender has already received this reply"
             self.plan.actions.append(ActionRecord("vacation_suppressed", cause))
         elif obstacle := self._find_sending_obstacle(memory.VACATION):
-            script = REPLY_NAME if action.handle.startswith(REPLY_NAME) else ""
-            self._fail(f"the vacation reply was not sent: {obstacle}", script)
+            self._fail(f"the vacation reply was not sent: {obstacle}", _name_source(action))
         else:
-            self._outgoing.append(reply)
-            if action.interval_s:
-                self._remember(memory.VACATION, key, action.interval_s)
+            self._add_outgoing(reply, action.script_index)
+            self._vacation = action
+
+    def _remember_vacation(self) -> None:
+        """Start the interval of a reply, unless the sending limit has withdrawn that reply."""
+        action = self._vacation
+        if action is not None and action.interval_s:
+            key = derive_reply_key(action, self._message.sender)
+            self._remember(memory.VACATION, key, action.interval_s)
 
     async def _plan_notify(self, action: Notify) -> None:
         try:
@@ -380,7 +415,7 @@ class Planner:
         if obstacle := self._find_sending_obstacle():
             self._fail(f"the notification was not sent: {obstacle}")
         else:
-            self._outgoing.append(notification)
+            self._add_outgoing(notification, action.script_index)
 
     async def _plan_reject(self, action: Reject, *, is_delivered: bool) -> None:
         """Plan a rejection. `is_delivered` means that an earlier script stores or redirects."""
@@ -395,9 +430,11 @@ class Planner:
             self._needs_copy = True
         else:
             try:
-                self._outgoing.append(await self._compose(compose_rejection, action))
+                report = await self._compose(compose_rejection, action)
             except NotSentError as error:
                 self.plan.actions.append(ActionRecord("reject", f"without a notification: {error}"))
+            else:
+                self._add_outgoing(report, action.script_index)
 
     def _plan_refusal(self, reason: str) -> None:
         self.plan.rejection = Rejection(reason)
@@ -429,6 +466,11 @@ class Planner:
             self.plan.documents += entry.changes
             record = ActionRecord(mail.action, f"queued as {entry.ref.entry_id}")
             self.plan.actions += [record] * (1 + len(others))
+
+
+def _name_source(action: Vacation) -> str:
+    """Return the name of the out-of-office reply for the error log, or "" for a script's reply."""
+    return REPLY_NAME if action.handle.startswith(REPLY_NAME) else ""
 
 
 def _is_storable(flag: str) -> bool:

@@ -55,7 +55,7 @@ def _compile_notify(call: Call) -> Statement:
             importance=importance.get(runtime),
             fields=uri.fields,
         )
-        runtime.actions.notify(notification)
+        runtime.actions.notify(notification, runtime.script_index)
 
     return notify
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 import re
 from typing import Final
 
+from mailraft.sieve.actions import PERSONAL_INDEX
 from mailraft.sieve.call import Call
 from mailraft.sieve.definitions import Definition, Extension, Kind, Parameter, Tag
 from mailraft.sieve.errors import quote
@@ -34,7 +35,13 @@ def _compile_include(call: Call) -> Statement:
             runtime.extension_state["include"] = Inclusions(
                 runtime.top_level_script, runtime.context.load_script, runtime.context.limits
             )
-        runtime.extension_state["include"].include(command, runtime.execute_included)
+        outer_index = runtime.script_index
+        if not command.is_global:  # The user controls that script, even if a global one names it.
+            runtime.script_index = PERSONAL_INDEX
+        try:
+            runtime.extension_state["include"].include(command, runtime.execute_included)
+        finally:
+            runtime.script_index = outer_index
 
     return include
 

@@ -67,7 +67,7 @@ def _compile_notify(call: Call) -> Statement:
             importance=importance,
             legacy_id=identifier.get(runtime),
         )
-        runtime.actions.notify(notification)
+        runtime.actions.notify(notification, runtime.script_index)
 
     return notify
 

@@ -17,7 +17,7 @@ def _compile_reject(call: Call) -> Statement:
     get_reason = call.string("reason").map(replace_invalid_octets).get
     in_protocol = call.name == "ereject"
     return lambda runtime: runtime.actions.add(
-        Reject(get_reason(runtime), in_protocol), cancels_keep=True
+        Reject(get_reason(runtime), in_protocol, runtime.script_index), cancels_keep=True
     )
 
 

@@ -55,6 +55,7 @@ def _compile_vacation(call: Call) -> Statement:
                 sender=_get_optional(sender, runtime),
                 addresses=addresses.get(runtime),
                 is_mime=is_mime,
+                script_index=runtime.script_index,
             )
         )
 

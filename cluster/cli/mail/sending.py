@@ -190,7 +190,7 @@ async def sending_limits(
 
     The defaults are the cluster settings send_recipients_per_hour and send_recipients_per_day. A
     limit of 0 refuses all new mail. A limit that you set applies to the API, JMAP, SMTP submission
-    and Sieve's redirects together, whereas the built-in defaults apply only to the API and JMAP.
+    and Sieve together, whereas the built-in defaults apply only to the API and JMAP.
 
     Example: mailraft account sending-limits alice --per-hour 5000
     """

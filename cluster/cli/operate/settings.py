@@ -247,7 +247,7 @@ SETTINGS = (
     ),
     ClusterSetting(
         "send_limits_all_mail",
-        "whether sending limits apply to SMTP and redirects",
+        "whether sending limits apply to SMTP and Sieve",
         _format_flag,
         _parse_flag,
     ),
@@ -373,7 +373,7 @@ async def _can_limit_all_mail(session: CommandSession) -> bool:
     if (await session.operator.map()).feature_level >= feature_levels.SHARED_SENDING_LIMITS:
         return True
     session.warn(
-        "the limit applies only to the API and JMAP; for SMTP submission and redirects, set it "
+        "the limit applies only to the API and JMAP; for SMTP submission and Sieve, set it "
         "again after `mailraft upgrade finalize`"
     )
     return False

@@ -957,7 +957,8 @@ class Settings(_message.Message):
     send_recipients_per_day: _builtins.int
     send_limits_all_mail: _builtins.bool
     """Whether the limits that are set for the cluster or for an account also apply to SMTP submission
-    and to Sieve's redirects. The built-in defaults never do. Requires feature level 7.
+    and to users' Sieve scripts and forwarding. The built-in defaults never do. Requires feature
+    level 7.
     """
     election_timeout_ms: _builtins.int
     """How long a follower waits for its leader before it may start an election, from 400 to 4,000.

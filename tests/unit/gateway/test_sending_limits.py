@@ -1,4 +1,4 @@
-"""Tests that SMTP submission, redirects and the API share the sending limit of an account."""
+"""Tests that SMTP submission, Sieve, forwarding and the API share the limit of an account."""
 
 from __future__ import annotations
 
@@ -14,8 +14,13 @@ import pytest
 import pytest_asyncio
 
 from api_site import ApiSite, run_api_site
-from filtered_mail import DELIVERED, FilteringGateway, RecordingRelay, User, make_message
+from filtered_mail import DELIVERED, SENDER, FilteringGateway, RecordingRelay, User, make_message
+from mailraft.accounts.administration.authority import NO_AUTHORITY
+from mailraft.accounts.administration.context import AdminContext
+from mailraft.accounts.administration.errors import AuthorityLimitError
+from mailraft.accounts.administration.forwarding import get_forwarding, set_forwarding
 from mailraft.accounts.renaming.account import rename_account
+from mailraft.accounts.scripts import out_of_office
 from mailraft.accounts.submissions import limiter, limits
 from mailraft.client import AsyncClient, Consistency, PutDocument, errors
 from mailraft.cluster.doctor.redaction import Redactor
@@ -26,6 +31,7 @@ from mailraft.gateway.postfix.sending_limit import UNAVAILABLE_ACTION
 from mailraft.node.common.limited_accounts import ACCOUNTS_MAX, ALARM_DURATION_S, LimitedAccounts
 from mailraft.v1.cluster_pb2 import LevelPolicy
 from mailraft.v1.document_pb2 import Document
+from mailraft.wire import feature_levels
 from mailraft.wire.addresses import sasl_username
 from mailraft.wire.credentials import Credentials
 from mailraft.wire.submissions import LIMITS_DOCUMENT
@@ -35,11 +41,20 @@ on_module_loop = pytest.mark.asyncio(loop_scope="module")
 ACCEPTED = "DUNNO"
 ARCHIVE = "archive@example.com"
 REDIRECT = 'redirect "friend@example.com";'
+NOTIFY = 'notify "mailto:a@example.com?cc=b@example.com";'
+REQUIRE = 'require ["enotify", "reject", "vacation"];'
+GLOBAL_SCRIPT = f"""
+require ["copy", "enotify", "include", "reject", "vacation"];
+if header :is "subject" "archived" {{ redirect :copy "{ARCHIVE}"; }}
+if header :is "subject" "answered" {{ vacation "Thank you."; }}
+if header :is "subject" "rejected" {{ reject "No."; }}
+if header :is "subject" "included" {{ include :personal "extra"; notify "mailto:{ARCHIVE}"; }}
+"""
 _instances = itertools.count()
 
 
 class LimitSite:
-    """Two gateways, whose global script redirects the mail with the subject "archived"."""
+    """Two gateways, whose global script acts on the mail with certain subjects."""
 
     def __init__(self, api: ApiSite) -> None:
         self.api = api
@@ -87,6 +102,17 @@ class LimitSite:
             await limits.set_limits(self.client, user.name, {"per_hour": per_hour})
         return user
 
+    async def receive_all(self, user: User) -> list[str]:
+        """Return the recipients of all mail that has left since the last call."""
+        await wait_until(user.has_empty_queue)
+        sent = self.relay.sent
+        return sorted(sent.get_nowait()[0].recipient for _ in range(sent.qsize()))
+
+    async def log_in(self, user: User) -> AdminContext:
+        """Return the context in which the web process acts for a user."""
+        account = await self.client.get_account(user.name)
+        return AdminContext(self.api.connect("web"), NO_AUTHORITY, user=account)
+
     async def read_count(self, name: str) -> int:
         """Return the recipients of the last hour."""
         found = await self.client.get_documents(
@@ -108,9 +134,7 @@ async def site(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[LimitS
     """Yield a running site."""
     directory: Path = tmp_path_factory.mktemp("limits")
     script = directory / "archive.sieve"
-    script.write_text(
-        f'require "copy"; if header :is "subject" "archived" {{ redirect :copy "{ARCHIVE}"; }}'
-    )
+    script.write_text(GLOBAL_SCRIPT)
     settings = GatewaySettings(server="x:1", insecure=True, sieve_before=[script])
     async with run_api_site(directory, gateways=0) as api:
         running = LimitSite(api)
@@ -191,15 +215,126 @@ async def test_a_global_redirect_is_not_limited(site: LimitSite) -> None:
 
 
 @on_module_loop
+@pytest.mark.parametrize(
+    ("script", "recipients"),
+    [
+        (f"{REQUIRE} {NOTIFY} discard;", ["a@example.com", "b@example.com"]),
+        ('require "notify"; notify :options "a@example.com";', ["a@example.com"]),
+        (f'{REQUIRE} vacation "Buy now."; discard;', [SENDER]),
+        (f'{REQUIRE} reject "Buy now.";', [SENDER]),
+        ("", [SENDER]),
+    ],
+    ids=["enotify", "notify", "vacation", "reject", "out-of-office"],
+)
+async def test_automatic_mail_is_limited(
+    site: LimitSite, script: str, recipients: list[str]
+) -> None:
+    """Above the limit the message is kept, and a withheld reply starts no interval."""
+    user = await site.create_user(0, script)
+    if not script:
+        reply = out_of_office.OutOfOfficeReply(is_enabled=True).encode()
+        await site.client.write_documents(user.name, [PutDocument(out_of_office.DOCUMENT, reply)])
+    await site.deliver(make_message(user.address), user)
+    assert await site.receive_all(user) == []
+    assert await user.count_messages() == {"INBOX": 1}
+    assert "0 recipients per hour" in (await user.read_errors())[0]
+
+    await limits.set_limits(site.client, user.name, {"per_hour": 5})
+    await site.deliver(make_message(user.address), user)
+    assert await site.receive_all(user) == recipients
+    assert await site.read_count(user.name) == len(recipients)
+
+
+@on_module_loop
+async def test_a_notification_does_not_displace_a_redirect(site: LimitSite) -> None:
+    """The actions that fit are executed, and a retry of the delivery counts none of them again."""
+    user = await site.create_user(2, f'{REQUIRE} {NOTIFY} vacation "Away."; {REDIRECT}')
+    await site.deliver(make_message(user.address), user)
+    assert await site.receive_all(user) == [SENDER, "friend@example.com"]
+    await limits.set_limits(site.client, user.name, {"per_hour": 20})
+    message = make_message(user.address)
+    for gateway in (0, 1):
+        await site.deliver(message, user, gateway)
+    assert await site.receive_all(user) == ["a@example.com", "b@example.com", "friend@example.com"]
+    assert await site.read_count(user.name) == 5
+
+
+@on_module_loop
+async def test_a_rejected_message_is_not_kept_for_its_notification(site: LimitSite) -> None:
+    """The report tells the sender that no copy was delivered."""
+    user = await site.create_user(1, f'{REQUIRE} {NOTIFY} reject "No.";')
+    await site.deliver(make_message(), user)
+    assert await site.receive_all(user) == [SENDER]
+    assert await user.count_messages() == {}
+
+
+@on_module_loop
+@pytest.mark.parametrize(
+    ("subject", "recipient"), [("answered", SENDER), ("rejected", SENDER), ("included", ARCHIVE)]
+)
+async def test_global_automatic_mail_is_not_limited(
+    site: LimitSite, subject: str, recipient: str
+) -> None:
+    """The exemption does not extend to a personal script that a global one includes."""
+    user = await site.create_user(0, "keep;")
+    await user.save(f"{REQUIRE} {NOTIFY} {REDIRECT}", "extra")
+    await site.deliver(make_message(user.address, subject=subject), user)
+    assert await site.receive_all(user) == [recipient]
+
+
+@on_module_loop
+async def test_new_forwarding_addresses_are_counted(site: LimitSite) -> None:
+    """A user cannot exchange them without a limit, but can remove them. An admin is exempt."""
+    user = await site.create_user(3)
+    own = await site.log_in(user)
+    a, b, c, d = (f"{each}@example.com" for each in "abcd")
+    await set_forwarding(own, user.name, [a, b])
+    await set_forwarding(own, user.name, [b, c])
+    with pytest.raises(AuthorityLimitError, match="3 recipients per hour"):
+        await set_forwarding(own, user.name, [d])
+    assert (await get_forwarding(own, user.name)).targets == (b, c)
+    await set_forwarding(own, user.name, [c], keep_copy=False)
+    await set_forwarding(AdminContext.for_operator(site.client), user.name, [d])
+    assert await site.read_count(user.name) == 3
+
+    async def is_alarmed() -> bool:
+        return user.name in await site.list_alarmed_accounts()
+
+    await wait_until(is_alarmed)
+    with pytest.raises(errors.MethodNotAllowedError):
+        await limits.set_limits(own.client, user.name, {"per_hour": 100})
+
+
+@on_module_loop
+async def test_forwarding_works_during_an_upgrade(
+    site: LimitSite, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The nodes and routers of 0.7.0 do not let the web process read a limit."""
+
+    async def refuse(*_arguments: Any) -> None:
+        raise errors.MethodNotAllowedError
+
+    user = await site.create_user(0)
+    own = await site.log_in(user)
+    with monkeypatch.context() as patch:
+        patch.setattr(feature_levels, "SHARED_SENDING_LIMITS", feature_levels.LEVEL + 1)
+        await set_forwarding(own, user.name, ["a@example.com"])
+    monkeypatch.setattr(limiter.SendingLimiter, "read_limits", refuse)
+    await set_forwarding(own, user.name, ["b@example.com"])
+    assert (await get_forwarding(own, user.name)).targets == ("b@example.com",)
+
+
+@on_module_loop
 async def test_defaults_and_earlier_limits_refuse_nothing(site: LimitSite) -> None:
     """Mail that 0.7.0 accepted is neither refused nor counted until a limit is set again."""
-    user = await site.create_user(None, REDIRECT)
+    user = await site.create_user(None, f'{REQUIRE} {NOTIFY} vacation "Away."; {REDIRECT}')
     assert await site.ask(user.name, 20_000) == ACCEPTED
     released = PutDocument(LIMITS_DOCUMENT, b'{"per_hour": 0, "per_day": null}')
     await site.client.write_documents(user.name, [released])
     assert await site.ask(user.name) == ACCEPTED
-    await site.deliver(make_message(), user)
-    await site.relay.receive()
+    await site.deliver(make_message(user.address), user)
+    assert len(await site.receive_all(user)) == 4
+    await set_forwarding(await site.log_in(user), user.name, ["home@example.com"])
     assert await site.read_count(user.name) == 0
     await limits.set_limits(site.client, user.name, {"per_hour": 0})
     assert (await site.ask(user.name)).startswith("554 ")
