@@ -19,7 +19,7 @@ from mailraft.gateway.outgoing.sender import RelaySender
 from mailraft.gateway.outgoing.smtp import RelayBusyError, SmtpRelay
 from mailraft.gateway.outgoing.throttle import RelayThrottle
 from mailraft.gateway.queue.handler import QueuePolicy, TemporaryError
-from released_mail import CAROL, ReleaseSite, run_release_site
+from released_mail import CAROL, DAVE, ReleaseSite, run_release_site
 from scripted_relay import run_relay, wait_until
 
 RELAYED = "RELAYED 2.0.0"
@@ -86,6 +86,31 @@ async def test_lost_reply_in_a_reused_session_is_not_repeated_at_once(site: Rele
     await site.wait_for_queue("deferred")
     assert "may be sent more than once" in (await site.list_entries())[0].entry.last_error
     assert len(site.relay.connections) == 1
+
+
+async def test_session_is_not_reused_after_an_error(site: ReleaseSite) -> None:
+    """Its replies may be out of step, so that a stale one could confirm the next mail."""
+    await site.start_gateway()
+    site.relay.replies = {"DATA": ["250 ok"]}
+    await site.send(CAROL)
+    await site.flush()
+    assert (len(site.relay.connections), len(site.relay.messages)) == (2, 1)
+
+
+async def test_status_is_stored_between_transactions(site: ReleaseSite) -> None:
+    """If the gateway dies in the second transaction, the first recipient gets no duplicate."""
+    await site.start_gateway()
+    site.relay.replies = {"RCPT": ["250 ok", "452 4.5.3 too many recipients"]}
+    end_of_data = site.relay.gates["."] = asyncio.Event()
+    sent = await site.send(CAROL, DAVE)
+    await wait_until(lambda: site.relay.waiting)
+    next_mail = site.relay.gates["MAIL"] = asyncio.Event()
+    end_of_data.set()
+    await wait_until(lambda: len(site.list_commands("MAIL")) == 2)
+    between = await site.read_status(sent)
+    next_mail.set()
+    await site.wait_for_queue()
+    assert between == [RELAYED, "QUEUED"]
 
 
 async def test_concurrency_limits_the_connections(site: ReleaseSite) -> None:

@@ -9,12 +9,12 @@ from pathlib import Path
 import pytest
 
 from mailraft.accounts.queue.entries import build_removal
-from mailraft.accounts.shared_calls import SharedDocuments
+from mailraft.accounts.shared_calls import SharedDocuments, SharedDocumentsTable
 from mailraft.accounts.submissions.limits import set_limits
 from mailraft.client import PutDocument, errors
 from mailraft.client.ids import request_ids
 from mailraft.gateway.queue import attempt
-from released_mail import ANNA, CAROL, DAVE, ReleaseSite, run_release_site
+from released_mail import ANNA, BOB, CAROL, DAVE, ReleaseSite, run_release_site
 from scripted_relay import wait_until
 from store_calls import record_store_calls
 
@@ -68,6 +68,19 @@ async def test_cancelled_caller_strands_no_other(
     first.cancel()
     await second
     assert list((await documents.read(["notes/a", "notes/b"])).found) == ["notes/b"]
+
+
+async def test_incarnations_share_no_calls(site: ReleaseSite) -> None:
+    """Work that remains for a deleted account cannot read the documents of its successor."""
+    table = SharedDocumentsTable(site.client)
+    deleted = await site.client.get_account(BOB)
+    await site.client.delete_account(BOB)
+    await site.client.create_account(BOB)
+    successor = await site.client.get_account(BOB)
+    current = table.open(BOB, successor.incarnation)
+    await current.write([PutDocument("notes/a", if_absent=True)])
+    with pytest.raises(errors.AccountNotFoundError):
+        await table.open(BOB, deleted.incarnation).read(["notes/a"])
 
 
 @pytest.mark.parametrize("expected", ["CANCELLED", "FAILED 5.7.1"])
