@@ -39,7 +39,7 @@ async def suppressions(
     ] = "",
     dry_run: DryRunOption = False,
 ) -> None:
-    """Show or change the addresses to which an account sends no mail through the API.
+    """List or edit the addresses to which an account cannot send through the API.
 
     While the list is on, it gains the addresses that do not exist or have complained. The command
     needs a running gateway.

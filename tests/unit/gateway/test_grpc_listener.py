@@ -349,6 +349,7 @@ async def test_more_callers_take_no_more_memory(caller_count: int) -> None:
     method = admission.MethodAdmission(server, path, streaming=False)
     raw = pb.SendMessageRequest(raw=bytes(2 * limits.RPC_MAX_BYTES)).SerializeToString()
     context = Mock(read=AsyncMock(return_value=raw), invocation_metadata=tuple)
+    context.time_remaining.return_value = 30.0
     may_finish = asyncio.Event()
 
     async def serve(name: str) -> None:

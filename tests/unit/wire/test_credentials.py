@@ -168,6 +168,6 @@ def test_every_connection_has_the_same_options() -> None:
     """Clients and servers use the same keepalive options, and only one module opens channels."""
     assert shorten_keepalive(CHANNEL_OPTIONS).items() <= shorten_keepalive(SERVER_OPTIONS).items()
     opening = {each.path for each in tidy.modules() if "secure_channel(" in each.text}
-    assert {path for path in opening if not path.startswith(("tests/", "bench/"))} == {
-        "wire/credentials.py"
-    }
+    # The examples show plain stubs, which open their own channels.
+    outside = ("tests/", "bench/", "examples/")
+    assert {path for path in opening if not path.startswith(outside)} == {"wire/credentials.py"}
