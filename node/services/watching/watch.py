@@ -4,19 +4,24 @@ Only the ids of changed accounts are queued. An event is built when the stream c
 last reported state and the current state. A slow reader therefore gets fewer, coalesced events but
 misses no change, and a stream's memory use is proportional to its subscriptions. A stream whose
 client reads nothing for base.SLOW_READER_TIMEOUT_S ends with OVERLOADED.
+
+New mail is reported at once. Other changes that closely follow an event are merged, so that a burst
+of flag changes does not cost one event each.
 """
 
 from __future__ import annotations
 
 import asyncio
+import math
 from collections import deque
 from collections.abc import AsyncGenerator, AsyncIterator, Callable
 from dataclasses import dataclass
 from functools import partial
 
+from mailraft.internal.v1 import record_pb2
 from mailraft.node.common.interfaces import CommitFork, Delete, DeleteRange, Effect, Put
 from mailraft.node.engine import keys
-from mailraft.node.mailstore.accounts.account_change import account_key_prefix
+from mailraft.node.mailstore.accounts.account_change import account_key_prefix, to_account_state
 from mailraft.node.mailstore.errors import MailstoreError
 from mailraft.node.mailstore.queries import changes, queries
 from mailraft.node.mailstore.splits import ownership
@@ -46,17 +51,62 @@ HEARTBEAT_S = 15.0
 # The interval at which a stream checks whether its replicas stopped or installed a snapshot.
 CHECK_INTERVAL_S = 1.0
 SUBSCRIBE_DEADLINE_S = 5.0
+# For this time after an event, the changes of that account are merged until one adds a message.
+MERGE_INTERVAL_S = 0.05
+# A stream lets other tasks run after it has examined this many accounts without finding an event.
+SILENT_ACCOUNTS_MAX = 10
+# If one log entry has more change records of an account, the stream examines them, not the hub.
+SKIPPED_RECORDS_MAX = 16
+
+_MAIL_KINDS = frozenset(
+    {record_pb2.OBJECT_KIND_MAILBOX, record_pb2.OBJECT_KIND_MESSAGE, changes.THREAD}
+)
 
 
 @dataclass(slots=True)
 class _AccountSubscription:
     replica: Replica
-    key: bytes  # The storage key of the account's record.
+    prefix: bytes  # The prefix of the account's storage keys.
     since: tokens.StateToken  # This identifies the incarnation that is being watched.
     position: changes.ChangePosition  # Changes up to this position have been sent.
     kinds: frozenset[changes.ObjectKind]
     view: object  # The replica's view at the last read. Installing a snapshot replaces the view.
     filter: WatchFilter | None = None  # Only a delegate has one.
+    next_message: int = 0  # The account's next message number at the last event.
+    merge_until_s: float = -math.inf
+    merge_timer: asyncio.TimerHandle | None = None
+
+    @property
+    def key(self) -> bytes:
+        """The storage key of the account's record."""
+        return keys.account_record(self.prefix)
+
+    def skip_unrequested(self, account: record_pb2.AccountRecord) -> bool:
+        """Advance the position to that of the account, if no requested kind of object has changed.
+
+        Return whether it was advanced. Gateways watch the logins of all their sessions, so this
+        runs for most writes, and it is much cheaper than waking the stream.
+        """
+        if self.filter is not None or not self.kinds.isdisjoint(_MAIL_KINDS):
+            return False
+        if (account.restore_epoch, account.creation_index) != self.since.incarnation:
+            return False
+        if not 0 < account.modseq - self.position.modseq <= SKIPPED_RECORDS_MAX:
+            return False
+        for modseq in range(self.position.modseq + 1, account.modseq + 1):
+            stored = self.replica.view.get(keys.change(self.prefix, modseq))
+            if stored is None:
+                return False
+            for change in record_pb2.ChangeRecord.FromString(stored).changes:
+                if change.object in self.kinds:
+                    return False
+        self.position = changes.ChangePosition(account.modseq)
+        return True
+
+    def cancel_merge_timer(self) -> None:
+        if self.merge_timer is not None:
+            self.merge_timer.cancel()
+            self.merge_timer = None
 
 
 class WatchHandler:
@@ -81,6 +131,9 @@ class WatchHandler:
         try:
             while not stop.done():
                 response = stream.next_response()
+                if response is None and stream.has_changed_accounts:
+                    await asyncio.sleep(0)
+                    continue
                 if response is None and reading.done():
                     reading.result()  # This propagates an exception from reading the requests.
                     return
@@ -135,9 +188,13 @@ class _WatchHub:
     def _on_applied(self, replica: Replica, effects: tuple[Effect, ...]) -> None:
         for effect in effects:
             match effect:
-                case Put(key) | Delete(key):
-                    if keys.is_account_record(key):
-                        self._notify_streams(key)
+                case Put(key, value):
+                    if key in self._streams:
+                        account = record_pb2.AccountRecord.FromString(value)
+                        for stream, account_id in self._streams[key].items():
+                            stream.on_account_written(account_id, account)
+                case Delete(key):
+                    self._notify_streams(key)
                 case CommitFork():
                     record = ownership.read_split(replica.view)
                     for key in self._streams:
@@ -170,7 +227,25 @@ class _AccountWatchStream:
     def wake(self) -> None:
         self._wakeup.set()
 
+    @property
+    def has_changed_accounts(self) -> bool:
+        """Whether any account has yet to be examined for an event."""
+        return bool(self._changed_accounts)
+
+    def on_account_written(self, account_id: str, account: record_pb2.AccountRecord) -> None:
+        """Mark an account as changed, now or at the end of its merge interval, if it needs that."""
+        subscription = self._subscriptions[account_id]
+        if account_id in self._changed_accounts or subscription.skip_unrequested(account):
+            return
+        delay_s = subscription.merge_until_s - self._node.now_s()
+        if delay_s <= 0 or account.next_message != subscription.next_message:
+            self.mark_changed(account_id)
+        elif subscription.merge_timer is None:
+            loop = asyncio.get_running_loop()
+            subscription.merge_timer = loop.call_later(delay_s, self.mark_changed, account_id)
+
     def mark_changed(self, account_id: str) -> None:
+        self._subscriptions[account_id].cancel_merge_timer()
         self._changed_accounts[account_id] = None
         self._wakeup.set()
 
@@ -186,9 +261,8 @@ class _AccountWatchStream:
     def close(self) -> None:
         for task in self._request_tasks.values():
             task.cancel()
-        for subscription in self._subscriptions.values():
-            self._hub.remove(self, subscription)
-        self._subscriptions.clear()
+        for account_id in list(self._subscriptions):
+            self._drop(account_id)
 
     # ---- Requests from the client ----------------------------------------------------------------
 
@@ -259,9 +333,9 @@ class _AccountWatchStream:
         position = to_position(since)
         changes.check_retained(snapshot.view, account_id, position)
         self._drop(account_id)
-        key = keys.account_record(account_key_prefix(account_id))
+        prefix = account_key_prefix(account_id)
         subscription = _AccountSubscription(
-            snapshot.replica, key, since, position, kinds, snapshot.replica.view, visible
+            snapshot.replica, prefix, since, position, kinds, snapshot.replica.view, visible
         )
         self._subscriptions[account_id] = subscription
         self._hub.add(self, account_id, subscription)
@@ -311,6 +385,7 @@ class _AccountWatchStream:
     def _drop(self, account_id: str) -> None:
         subscription = self._subscriptions.pop(account_id, None)
         if subscription is not None:
+            subscription.cancel_merge_timer()
             self._hub.remove(self, subscription)
         self._changed_accounts.pop(account_id, None)
 
@@ -321,16 +396,23 @@ class _AccountWatchStream:
     # ---- Responses to the client -----------------------------------------------------------------
 
     def next_response(self) -> pb.WatchResponse | None:
-        """Return the next response to send, or None if there is nothing to send."""
+        """Return the next response to send, or None if none was found.
+
+        After None, call this again as long as `has_changed_accounts` is true.
+        """
         now_s = self._node.now_s()
         if now_s - self._checked_s >= CHECK_INTERVAL_S:
             self._checked_s = now_s
             self._check_replicas()
+        silent_accounts = 0
         while self._responses or self._changed_accounts:
             if self._responses:
                 response = self._responses.popleft()
                 self._has_capacity.set()
                 return response
+            # After a failover, thousands of subscriptions resume behind changes of other types.
+            if silent_accounts >= SILENT_ACCOUNTS_MAX:
+                break
             account_id = next(iter(self._changed_accounts))
             del self._changed_accounts[account_id]
             try:
@@ -340,6 +422,7 @@ class _AccountWatchStream:
                 continue
             if change is not None:
                 return pb.WatchResponse(account_id=account_id, change=change)
+            silent_accounts += 1
         return None
 
     def _check_replicas(self) -> None:
@@ -365,7 +448,8 @@ class _AccountWatchStream:
         subscription = self._subscriptions[account_id]
         view = subscription.view = subscription.replica.view
         ownership.check_owned(view, account_id)
-        current = convert.to_state(queries.get_account_state(view, account_id))
+        account = queries.get_account(view, account_id)
+        current = convert.to_state(to_account_state(account))
         if current.incarnation != subscription.since.incarnation:
             raise errors.StateTooOldError(
                 "the account was deleted and created again, or restored; resynchronize in full"
@@ -379,6 +463,8 @@ class _AccountWatchStream:
         kinds = subscription.kinds if changed.kinds is None else subscription.kinds & changed.kinds
         if not kinds:
             return None
+        subscription.next_message = account.next_message
+        subscription.merge_until_s = self._node.now_s() + MERGE_INTERVAL_S
         change = pb.WatchChange(
             state=make_state_token(subscription.since, subscription.position),
             types=sorted(TYPES_BY_KIND[kind] for kind in kinds),

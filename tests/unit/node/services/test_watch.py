@@ -270,6 +270,126 @@ async def test_a_slow_reader_gets_fewer_changes_and_misses_none() -> None:
         stream.close()
 
 
+async def subscribe_directly(
+    node: Any, states: dict[str, str], *types: Any
+) -> watch._AccountWatchStream:
+    """Return a stream without gRPC, whose first events have been read."""
+    stream = watch._AccountWatchStream(node, watch._WatchHub())
+
+    async def requests() -> AsyncIterator[Request]:
+        for account_id, state in states.items():
+            action = change_pb2.WatchSubscribe(since_state=state, types=types)
+            yield Request(account_id=account_id, subscribe=action)
+
+    await stream.read(requests())
+    for _ in states:
+        first = stream.next_response()
+        assert first is not None
+        assert first.change.subscribed
+    return stream
+
+
+def read_state(stream: watch._AccountWatchStream) -> str:
+    """Return the state in the next event of a stream, or "" if it has none."""
+    response = stream.next_response()
+    return "" if response is None else response.change.state
+
+
+async def set_quota(calls: ServiceStubs, messages: int) -> str:
+    """Change the account of Alice without adding a message, and return its state."""
+    request = account_pb2.UpdateAccountRequest(account_id=ALICE, request_id=request_id())
+    request.account.quota.max_messages = messages
+    request.update_mask.paths.append("quota")
+    return str((await calls.accounts.UpdateAccount(request)).state)
+
+
+async def test_changes_of_other_types_do_not_wake_the_stream() -> None:
+    """Mail costs a subscription to the type ACCOUNT no work in the stream, and hides no change."""
+    async with start_fake_node() as (node, calls):
+        await calls.create(ALICE)
+        stream = await subscribe_directly(node, {ALICE: ""}, common_pb2.OBJECT_TYPE_ACCOUNT)
+        assert not read_state(stream)
+        for _ in range(watch.SKIPPED_RECORDS_MAX + 1):
+            await calls.deliver(delivery(MAIL, ALICE))
+            assert not stream.has_changed_accounts
+        await set_quota(calls, 1000)
+        [[last]] = await calls.deliver(delivery(MAIL, ALICE))
+        assert read_state(stream) == last.state
+        stream.close()
+
+
+async def test_the_changes_of_another_incarnation_are_not_skipped() -> None:
+    """A subscription to the type ACCOUNT does not continue in a restored account."""
+    async with start_fake_node() as (node, calls):
+        await calls.create(ALICE)
+        stream = await subscribe_directly(node, {ALICE: ""}, common_pb2.OBJECT_TYPE_ACCOUNT)
+        assert not read_state(stream)
+        subscription = stream._subscriptions[ALICE]
+        subscription.since = subscription.since._replace(restore_epoch=7)
+        await calls.deliver(delivery(MAIL, ALICE))
+        response = stream.next_response()
+        assert response is not None
+        assert response.end.reason == errors.StateTooOldError.reason
+
+
+async def test_changes_after_an_event_are_merged_until_mail_arrives(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """The first change and new mail are reported at once, and the changes in between are not."""
+    monkeypatch.setattr(watch, "MERGE_INTERVAL_S", 3600.0)
+    async with start_fake_node() as (node, calls):
+        await calls.create(ALICE)
+        stream = await subscribe_directly(node, {ALICE: ""})
+        assert not read_state(stream)
+        assert await set_quota(calls, 1000) == read_state(stream)
+        await set_quota(calls, 1001)
+        assert not read_state(stream)
+        [[last]] = await calls.deliver(delivery(MAIL, ALICE))
+        assert read_state(stream) == last.state
+        stream.close()
+
+
+async def test_merged_changes_are_reported_without_a_further_change() -> None:
+    """The last change of each burst is reported when the merge interval ends."""
+    async with start_fake_node() as (_, calls), open_watch(calls) as stream:
+        await calls.create(ALICE)
+        await stream.subscribe(ALICE)
+        await stream.change()
+        for burst in range(3):
+            states = [await set_quota(calls, 1000 + 10 * burst + each) for each in range(3)]
+            while (state := (await stream.change())[1].state) != states[-1]:
+                assert state in states
+
+
+async def test_resumed_subscriptions_are_examined_in_steps(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Accounts without an event neither hold the event loop nor hide the event of another one."""
+    monkeypatch.setattr(watch, "SILENT_ACCOUNTS_MAX", 1)
+    async with start_fake_node() as (node, calls):
+        states = {each: (await calls.create(each)).state for each in (BOB, ALICE)}
+        await calls.deliver(delivery(MAIL, BOB))
+        changed = await set_quota(calls, 1000)
+        stream = await subscribe_directly(node, states, common_pb2.OBJECT_TYPE_ACCOUNT)
+        assert not read_state(stream)
+        assert stream.has_changed_accounts
+        assert read_state(stream) == changed
+        stream.close()
+
+        async def requests() -> AsyncIterator[Request]:
+            for account_id, state in states.items():
+                action = change_pb2.WatchSubscribe(
+                    since_state=state, types=[common_pb2.OBJECT_TYPE_ACCOUNT]
+                )
+                yield Request(account_id=account_id, subscribe=action)
+
+        handler = watch.WatchHandler(node, asyncio.Event())
+        call = base.HandlerCall(node, node.now_s())
+        reported = []
+        async for response in handler.Watch(requests(), call):
+            reported.append(response.change.state)
+            await asyncio.sleep(0)  # Both accounts are then subscribed before either is examined.
+        assert reported[-1] == changed
+
+
 @pytest.mark.slow
 async def test_a_stalled_reader_is_disconnected(monkeypatch: pytest.MonkeyPatch) -> None:
     """A stream whose client reads nothing ends with OVERLOADED."""
