@@ -26,14 +26,15 @@ log = logging.getLogger(__name__)
 ACCOUNT_DELETED: Final = "The account was deleted"
 RETRY_S: Final = 5.0
 ACCOUNTS_MAX: Final = 10_000  # One watch stream covers at most this many accounts.
-_WATCHED_TYPES: Final = (ObjectType.MAILBOX, ObjectType.ACCOUNT)
+# Every session is watched for these. A change of mail would cost an event that few of them need.
+_WATCHED_TYPES: Final = (ObjectType.ACCOUNT,)
 
 
 class AccountWatcher(Protocol):
     """The interface through which a logged-in connection is notified about its account."""
 
-    changed: asyncio.Event
-    """An event that is set whenever the watched account may have changed."""
+    def account_changed(self, event: change_pb2.WatchResponse) -> None:
+        """Handle an event of the watched account, after which it may have changed."""
 
     def account_deleted(self) -> None:
         """Close the connection, because its incarnation of the account no longer exists."""
@@ -112,12 +113,13 @@ class AccountWatchRegistry:
 
     def _dispatch(self, event: change_pb2.WatchResponse) -> None:
         account, ended = event.account_id, event.HasField("end")
-        for incarnation, watchers in self._watchers.get(account, {}).items():
+        # A watcher may stop watching when it receives the event.
+        for incarnation, watchers in list(self._watchers.get(account, {}).items()):
             # The event may come from a replica that lags, so it does not prove a deletion.
             if ended or get_incarnation(event.change.state) != incarnation:
                 self._verify(account, incarnation)
-            for watcher in watchers:
-                watcher.changed.set()
+            for watcher in list(watchers):
+                watcher.account_changed(event)
         for listener in self._listeners:
             listener(event)
         if ended:

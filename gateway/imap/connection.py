@@ -23,13 +23,14 @@ from mailraft.gateway.imap.grammar import parser
 from mailraft.gateway.imap.grammar.output import ResponseWriter
 from mailraft.gateway.imap.grammar.reader import CommandReader, CommandTooLargeError
 from mailraft.gateway.imap.grammar.scanner import Piece
+from mailraft.gateway.imap.mail_watch import MailWatch
 from mailraft.gateway.imap.mailbox.context import AccountContext
 from mailraft.gateway.imap.mailbox.indexes import MailboxIndexCache
 from mailraft.gateway.imap.mailbox.recent import MailboxKey, RecentTracker
 from mailraft.gateway.imap.mailbox.selected import SelectedMailbox
 from mailraft.gateway.imap.sharing.namespaces import UserNamespaces
 from mailraft.gateway.imap.sharing.outages import OwnerOutages
-from mailraft.gateway.imap.sharing.watches import WatchedAccounts, WatchPool
+from mailraft.gateway.imap.sharing.watches import AccountKey, WatchedAccounts, WatchPool
 from mailraft.gateway.imap.untagged import MailboxSession, Notifier
 from mailraft.gateway.listeners.peer import RemoteClient, get_peer
 from mailraft.gateway.mailboxes.imap_errors import (
@@ -42,6 +43,7 @@ from mailraft.gateway.mailboxes.imap_errors import (
 )
 from mailraft.gateway.mailboxes.read_ahead import DownloadBudget
 from mailraft.gateway.sessions.login_state import LoginState, ProtocolLogins
+from mailraft.v1 import change_pb2
 from mailraft.wire.memory import MIB
 
 if TYPE_CHECKING:
@@ -89,14 +91,14 @@ class ImapServerState:
     logins: ProtocolLogins
     settings: settings.ImapOptions
     metrics: GatewayMetrics
-    watching: AccountWatchRegistry
+    watching: AccountWatchRegistry  # This watches the account of each session, but not its mail.
     recent: RecentTracker
     indexes: MailboxIndexCache
     handlers: dict[type, Handler]
     spools: SpoolBudget
     lessons: LessonRecorder | None  # This is None if spam learning is disabled.
     shares: ShareFinder
-    owner_watches: WatchPool  # These watch the mailboxes and the rights of other owners.
+    mail_watches: WatchPool  # These watch mailboxes and rights for IDLE and NOTIFY.
     share_watches: WatchPool  # These watch the documents that record a user's shares and groups.
     admission: GatewayAdmission
     # This holds the keywords in use in each selected mailbox, by account incarnation and mailbox.
@@ -137,8 +139,9 @@ class ImapConnection(MailboxSession):
         self._resources = ExitStack()  # These are released when the connection ends.
         self.login = LoginState(shared.logins, lambda: self.peer)
         self._resources.callback(self.login.release)
-        self._owner_watch = WatchedAccounts(shared.owner_watches, self.changed)
+        self.mail_watch = MailWatch(shared.mail_watches, self.changed)
         self._share_watch = WatchedAccounts(shared.share_watches, self.changed)
+        self._resources.callback(self.mail_watch.close)
         self._resources.callback(self.select, None)
         self._resources.callback(self.set_notifier, None)
         self._end_reason = ""  # This is set once the server has decided to close the connection.
@@ -176,11 +179,10 @@ class ImapConnection(MailboxSession):
         self._resources.enter_context(watch)
 
     def select(self, selected: SelectedMailbox | None) -> None:
-        """Change the selected mailbox, and watch what the rights on a shared one depend on."""
+        """Change the selected mailbox, and watch the user's shares and groups for a shared one."""
         self.selected = selected
-        owners = [selected.owner.key] if selected and selected.owner.is_shared else []
-        self._owner_watch.replace(owners)
-        self._share_watch.replace([self.personal.key] if owners else [])
+        is_shared = selected is not None and selected.owner.is_shared
+        self._share_watch.replace([self.personal.key] if is_shared else [])
 
     def close_previous_mailbox(self) -> None:
         """Deselect the mailbox for a SELECT or EXAMINE command, even if that then fails."""
@@ -202,6 +204,10 @@ class ImapConnection(MailboxSession):
         if self.notifier is not None:
             self.notifier.close()
         self.notifier, self.notify_used = notifier, True
+
+    def account_changed(self, event: change_pb2.WatchResponse) -> None:
+        """Wake the connection, because its account may have changed."""
+        self.changed.set()
 
     def account_deleted(self) -> None:
         """Close the connection with BYE because its account was deleted."""
@@ -258,6 +264,7 @@ class ImapConnection(MailboxSession):
         input_task = asyncio.ensure_future(client_input)
         deadline_s = time.monotonic() + self.settings.idle_timeout_s
         try:
+            self.mail_watch.resume(self._list_reported_accounts())
             while not input_task.done():
                 if time.monotonic() >= deadline_s:
                     raise ByeError("Disconnected for inactivity")
@@ -282,12 +289,22 @@ class ImapConnection(MailboxSession):
                         self.changed.set()  # The signal that the user has left a group can be lost.
             return input_task.result()
         finally:
+            self.mail_watch.pause()
             # The stream allows one reader at a time, so the read must end before the next begins.
             if input_task.cancel():
                 await asyncio.wait([input_task])
             if not input_task.cancelled():
                 # The exception must be retrieved, or asyncio logs the disconnect as an error.
                 input_task.exception()
+
+    def _list_reported_accounts(self) -> set[AccountKey]:
+        """Return the accounts whose changes the client expects without sending a command."""
+        accounts = set()
+        if self.notifier is not None:
+            accounts.add(self.personal.key)
+        if self.selected is not None:
+            accounts.add(self.selected.owner.key)
+        return accounts
 
     async def _send_unsolicited(self, idling: bool) -> None:
         try:
@@ -463,7 +480,7 @@ class ImapConnection(MailboxSession):
             raise BadError("Command is not allowed before login")
         self._command_start_s = time.monotonic()
         if self.selected is not None:
-            self.selected.sole_changes = ()
+            self.selected.sole_changes = None
             if self.selected.owner.is_shared and not isinstance(command, _WITHOUT_SELECTED):
                 await self._refresh_rights()
         handler = self.shared.handlers[type(command)]

@@ -75,5 +75,5 @@ class ImapServer:
     async def close(self) -> None:
         """Stop watching the store for changes. Call this after the last connection has ended."""
         await self._shared.watching.close()
-        await self._shared.owner_watches.close()
+        await self._shared.mail_watches.close()
         await self._shared.share_watches.close()

@@ -114,8 +114,9 @@ class MailboxSession:
         await self.announce_keywords()
         pacer = Pacer()  # Each step takes milliseconds in a large mailbox with many UID gaps.
         selected.pending_expunges = uids.unite(selected.pending_expunges, changes.vanished)
-        async for change in iterate_paced(changes.changed):
-            selected.pending_flags[change.uid] = change
+        if changes.changed:  # Most commands find none, and even an empty iteration is costly.
+            async for change in iterate_paced(changes.changed):
+                selected.pending_flags[change.uid] = change
         if expunges and selected.pending_expunges:
             await self._send_expunges()
         if not selected.pending_expunges:
@@ -134,7 +135,7 @@ class MailboxSession:
     async def _send_pending_fetch_responses(self, flag_changes: bool = True) -> None:
         selected = self.require_selected()
         selected.drop_superseded_flags()
-        if flag_changes:
+        if flag_changes and selected.pending_flags:
             pending, selected.pending_flags = selected.pending_flags, {}
             await self.send_flag_changes(pending.values())
         if not selected.pending_flags:

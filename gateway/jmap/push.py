@@ -81,15 +81,13 @@ class _Position(NamedTuple):
     quota_state: str = ""
 
 
-class _AccountSignal(asyncio.Event):
+class _AccountSignal:
     """An AccountWatcher that tells a stream which of its accounts may have changed."""
 
     def __init__(self, notify: Callable[[], None]) -> None:
-        super().__init__()
-        self.changed: asyncio.Event = self
         self._notify = notify
 
-    def set(self) -> None:
+    def account_changed(self, event: change_pb2.WatchResponse) -> None:
         self._notify()
 
     def account_deleted(self) -> None:

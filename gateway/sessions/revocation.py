@@ -43,12 +43,14 @@ class _MonitoredAccount:
 
     def __init__(self, key: _AccountKey) -> None:
         self.key = key
-        self.changed = asyncio.Event()  # AccountWatcher requires this.
         self.logins: dict[ClientSession, AuthenticatedUser] = {}
         self.subscription = ExitStack()
         self.check_task: asyncio.Task[None] | None = None
         self.needs_check = False
         self.last_check_s = time.monotonic()
+
+    def account_changed(self, event: change_pb2.WatchResponse) -> None:
+        """Do nothing, because the monitor listens to the events of all accounts."""
 
     def account_deleted(self) -> None:
         for session in self.logins:

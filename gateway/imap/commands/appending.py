@@ -123,7 +123,7 @@ async def _handle_replace(connection: ImapConnection, command: c.ReplaceCommand)
         raise NoError("The message to replace has been expunged", "EXPUNGEISSUED")
     appended = await _append_messages(connection, command.append)
     # The expunge is a further change, so the updates must be read from the store.
-    selected.sole_changes = ()
+    selected.sole_changes = None
     await expunge_originals(selected.owner, uid_set, appended.owner, appended.uid_set)
     connection.out.write_untagged("OK ", _format_append_result(appended))
     return "Replace completed"

@@ -55,14 +55,7 @@ async def _handle_store(connection: ImapConnection, command: c.StoreCommand) -> 
             reply = await _modify_flags(connection, command, uid_set, condition)
             await _send_flags(connection, reply, False, by_uid)
         elif not reply.modified_ranges and single_batch:
-            # The condition held, so each newer MODSEQ is the result of this command.
-            selected.record_own_changes(
-                [
-                    changed_message
-                    for changed_message in reply.changed
-                    if changed_message.modseq > selected.modseq
-                ]
-            )
+            _record_own_write(connection, reply)
         modified += uids.from_flat(reply.modified_ranges)
     if modified:
         numbers = uids.merge(modified)
@@ -70,6 +63,20 @@ async def _handle_store(connection: ImapConnection, command: c.StoreCommand) -> 
             numbers = selected.uid_map.to_sequence_ranges(numbers)
         return f"[MODIFIED {uids.format_set(numbers)}] Conditional STORE failed"
     return "Store completed"
+
+
+def _record_own_write(
+    connection: ImapConnection, reply: message_service_pb2.ModifyKeywordsResponse
+) -> None:
+    """Record the only write of a STORE, whose condition has held for all its messages."""
+    selected = connection.require_selected()
+    # Because of the condition, each newer MODSEQ is the result of this command.
+    changes = [each for each in reply.changed if each.modseq > selected.modseq]
+    if changes:
+        selected.record_own_changes(changes)
+        connection.mail_watch.record_own_modseq(selected.owner.key, changes[0].modseq)
+    elif reply.state:
+        selected.record_account_state(reply.state)
 
 
 async def _modify_flags(

@@ -4,7 +4,7 @@ Each command first reads the MODSEQ of the mailbox at the consistency level LEAS
 only after all changes up to that MODSEQ have been applied to the index.
 
 STORE and APPEND need no separate read if their write returns the MODSEQ that directly follows the
-cached one. A FETCH of one body gets the MODSEQ together with the body.
+last one that the session has read. A FETCH of one body gets the MODSEQ together with the body.
 """
 
 from __future__ import annotations

@@ -19,7 +19,7 @@ from mailraft.gateway.mailboxes import flags, uids
 from mailraft.gateway.mailboxes.imap_errors import BadError, ByeError
 from mailraft.gateway.mailboxes.read_ahead import SMALL_READ_MESSAGES, take_turn
 from mailraft.v1 import change_pb2, common_pb2, mailbox_pb2, message_pb2
-from mailraft.wire import limits
+from mailraft.wire import limits, tokens
 
 KEYWORDS_MAX = 1_000  # A session stops adding keywords to its FLAGS response when it has this many.
 RANGES_MAX = 10_000  # This limits the number of UID ranges in one request to the store.
@@ -88,7 +88,9 @@ class SelectedMailbox:
         # which needs no further response.
         self.reported_modseqs: dict[int, int] = {}
         # The changes of the running command, if they are provably the only ones since `modseq`.
-        self.sole_changes: Sequence[MessageChange] = ()
+        self.sole_changes: Sequence[MessageChange] | None = None
+        # The account had this state when the changes were last read.
+        self._read_state = ""
 
     @property
     def mail(self) -> AsyncClient:
@@ -126,12 +128,26 @@ class SelectedMailbox:
     def record_own_changes(self, changes: Sequence[MessageChange]) -> None:
         """Record all changes that the running command has made, and that no other session made.
 
-        If they all have the next MODSEQ, nothing else has changed in the mailbox, and the untagged
-        updates after the command need no request to the store.
+        If they all have the account's next MODSEQ, nothing else has changed in the mailbox, and the
+        untagged updates after the command need no request to the store.
         """
+        modseqs = {each.modseq for each in changes}
         # In a shared mailbox, the store may have dropped flags that the command has sent.
-        if {each.modseq for each in changes} == {self.modseq + 1} and not self.owner.is_shared:
+        if len(modseqs) == 1 and not self.owner.is_shared and self._has_read(modseqs.pop() - 1):
             self.sole_changes = changes
+
+    def record_account_state(self, state: str) -> None:
+        """Record the state from the only write of the running command, which changed nothing."""
+        if not self.owner.is_shared and self._has_read(tokens.decode_state(state).modseq):
+            self.sole_changes = ()
+
+    def _has_read(self, account_modseq: int) -> bool:
+        """Return whether the changes were last read when the account had this MODSEQ."""
+        if account_modseq <= self.modseq:
+            return account_modseq == self.modseq
+        # The changes of other mailboxes raise only the MODSEQ of the account.
+        state = self._read_state
+        return bool(state) and account_modseq == tokens.decode_state(state).modseq
 
     async def read_rights(self) -> int:
         """Update the user's rights on a shared mailbox, and return its HIGHESTMODSEQ.
@@ -193,12 +209,14 @@ class SelectedMailbox:
         arrived: list[int] = []
         vanished: uids.Ranges = []
         modseq, uid_next = self.modseq, self.uid_next
-        sole_changes, self.sole_changes = self.sole_changes, ()
+        read_state = self._read_state
+        sole_changes, self.sole_changes = self.sole_changes, None
         if sole_changes:
-            self.index.apply_changes(modseq, modseq + 1, sole_changes, [])
+            last = sole_changes[-1]
+            self.index.apply_changes(modseq, last.modseq, sole_changes, [])
             arrived += await self._classify_changes(sole_changes, changes)
-            modseq, uid_next = modseq + 1, sole_changes[-1].uid + 1
-        else:
+            modseq, uid_next = last.modseq, last.uid + 1
+        elif sole_changes is None:
             async for page in self._iter_change_pages(mail, modseq, Consistency.LEASE):
                 page_vanished = uids.from_flat(page.vanished_ranges)
                 if not page.more:
@@ -206,7 +224,9 @@ class SelectedMailbox:
                 arrived += await self._classify_changes(page.changed, changes)
                 vanished += page_vanished
                 modseq, uid_next = page.new_modseq, page.uid_next
+                read_state = page.state
         self.modseq, self.uid_next = modseq, max(self.uid_next, uid_next)
+        self._read_state = read_state
         # A message may be added on one page and expunged on the next.
         expunged = uids.merge(vanished)
         changes.arrived = uids.subtract(uids.from_numbers(arrived), expunged)

@@ -25,7 +25,7 @@ class MailboxMonitor:
     def __init__(self, connection: ImapConnection, is_wanted: tree.PrefixFilter) -> None:
         self._namespaces, self._changed = connection.namespaces, connection.changed
         self._is_wanted = is_wanted
-        self._owners = WatchedAccounts(connection.shared.owner_watches, self._changed)
+        self._owners = WatchedAccounts(connection.shared.mail_watches, self._changed)
         self._user = WatchedAccounts(connection.shared.share_watches, self._changed)
         self._received = tree.ReceivedShares([], connection.personal.principal)
         self._listings: dict[AccountKey, tree.OwnerListing] = {}

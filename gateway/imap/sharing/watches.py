@@ -8,6 +8,7 @@ from contextlib import ExitStack
 
 from mailraft.client import AsyncClient, ObjectType
 from mailraft.gateway.common.watching import AccountWatchRegistry
+from mailraft.v1 import change_pb2
 
 AccountKey = tuple[str, str]
 """The id and the incarnation of an account."""
@@ -34,25 +35,21 @@ class WatchPool:
             await registry.close()
 
 
-class _ForwardingEvent(asyncio.Event):
-    """An event that also sets another one, so that one wait covers many events."""
-
-    def __init__(self, target: asyncio.Event) -> None:
-        super().__init__()
-        self._target = target
-
-    def set(self) -> None:
-        super().set()
-        self._target.set()
-
-
 class _Subscription(ExitStack):
     def __init__(self, changed: asyncio.Event) -> None:
         super().__init__()
-        self.changed: asyncio.Event = _ForwardingEvent(changed)
+        self.has_changed = False
+        self._changed = changed
+
+    def account_changed(self, event: change_pb2.WatchResponse) -> None:
+        self._wake()
 
     def account_deleted(self) -> None:
-        self.changed.set()
+        self._wake()
+
+    def _wake(self) -> None:
+        self.has_changed = True
+        self._changed.set()
 
 
 class WatchedAccounts:
@@ -75,7 +72,7 @@ class WatchedAccounts:
 
     def take_change(self, key: AccountKey) -> bool:
         """Return whether a watched account may have changed since the previous call for it."""
-        event = self._subscriptions[key].changed
-        has_changed = event.is_set()
-        event.clear()
+        subscription = self._subscriptions[key]
+        has_changed = subscription.has_changed
+        subscription.has_changed = False
         return has_changed

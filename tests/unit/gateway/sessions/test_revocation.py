@@ -239,9 +239,9 @@ async def test_a_login_costs_no_further_call(
     async with run_full_gateway(node) as ports, connect_client(ports["imap"]):
         await wait_until(lambda: len(events) == 1)
         await admin.deliver(b"Subject: hello\r\n\r\n", to=["alice"])
-        await wait_until(lambda: len(events) == 2)
         async with connect_client(ports["imap"]) as second:
             await second.ok("NOOP")
+        assert len(events) == 1
     assert calls == []
 
 

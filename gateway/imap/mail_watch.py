@@ -1,0 +1,117 @@
+"""Wakes a connection that waits in IDLE or with NOTIFY when other clients change its mail.
+
+Any other connection reads the changes with its next command, so its mail is not watched.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Collection
+from contextlib import ExitStack
+from typing import Final
+
+from mailraft.gateway.imap.sharing.watches import AccountKey, WatchPool
+from mailraft.v1 import change_pb2
+from mailraft.wire import tokens
+
+# Clients leave IDLE for a few commands at a time, which cost less than subscribing again.
+PAUSED_EVENTS_MAX: Final = 8
+
+
+class _MailSubscription(ExitStack):
+    """The events of one account, and the MODSEQs that the connection's own STORE commands got.
+
+    Each MODSEQ of an account belongs to one write, and an event covers all MODSEQs since the
+    previous one. An event is therefore an echo if all of those are the connection's own.
+    """
+
+    def __init__(self, watch: MailWatch) -> None:
+        super().__init__()
+        self._watch = watch
+        self._own_modseqs = range(0)  # This is the last run of consecutive ones.
+        self._examined_modseq = 0
+        self._reported_modseq = 0
+        # The account may have changed before the subscription began.
+        self._needs_read = True
+
+    def record_own_modseq(self, modseq: int) -> None:
+        first = self._own_modseqs.start if modseq == self._own_modseqs.stop else modseq
+        self._own_modseqs = range(first, modseq + 1)
+
+    def account_changed(self, event: change_pb2.WatchResponse) -> None:
+        # The first and the last event of a subscription list no mailbox. A STORE changes several if
+        # a message is in several, and NOTIFY then reports the other ones.
+        if len(event.change.mailboxes) != 1:
+            self._needs_read = True
+        if event.HasField("change"):
+            self._reported_modseq = tokens.decode_state(event.change.state).modseq
+        self._watch.handle_event()
+
+    def account_deleted(self) -> None:
+        self._needs_read = True
+        self._watch.handle_event()
+
+    def take_change(self) -> bool:
+        """Return whether another client may have changed the account since the previous call."""
+        first = self._examined_modseq + 1
+        last = self._reported_modseq
+        is_echo = first in self._own_modseqs and last in self._own_modseqs
+        has_changed = self._needs_read or (first <= last and not is_echo)
+        self._examined_modseq = last
+        self._needs_read = False
+        return has_changed
+
+
+class MailWatch:
+    """Sets the event `changed` for the changes of other clients, between `resume` and `pause`.
+
+    The event of a write can arrive before its response. Events are therefore examined only while
+    the connection waits, when it knows the MODSEQs of all its own writes.
+    """
+
+    def __init__(self, pool: WatchPool, changed: asyncio.Event) -> None:
+        self._pool = pool
+        self._changed = changed
+        self._subscriptions: dict[AccountKey, _MailSubscription] = {}
+        self._is_paused = True
+        self._paused_events = 0
+
+    def resume(self, keys: Collection[AccountKey]) -> None:
+        """Watch exactly these accounts, and set the event if they may have changed in the pause."""
+        for key in self._subscriptions.keys() - keys:
+            self._subscriptions.pop(key).close()
+        for key in keys - self._subscriptions.keys():
+            subscription = self._subscriptions[key] = _MailSubscription(self)
+            subscription.enter_context(self._pool.choose_registry(key[0]).watch(*key, subscription))
+        self._is_paused = False
+        self._examine_events()
+
+    def pause(self) -> None:
+        """Hold back the events until `resume`, and unsubscribe if many arrive before that."""
+        self._is_paused = True
+        self._paused_events = 0
+
+    def close(self) -> None:
+        """Stop watching."""
+        while self._subscriptions:
+            _, subscription = self._subscriptions.popitem()
+            subscription.close()
+
+    def record_own_modseq(self, key: AccountKey, modseq: int) -> None:
+        """Record the MODSEQ of a flag change that the connection has made and reported itself."""
+        if key in self._subscriptions:
+            self._subscriptions[key].record_own_modseq(modseq)
+
+    def handle_event(self) -> None:
+        """Act on an event that one of the subscriptions has recorded."""
+        if not self._is_paused:
+            self._examine_events()
+            return
+        self._paused_events += 1
+        if self._paused_events >= PAUSED_EVENTS_MAX:
+            self.close()
+
+    def _examine_events(self) -> None:
+        for subscription in self._subscriptions.values():
+            if subscription.take_change():
+                self._changed.set()
