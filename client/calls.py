@@ -203,6 +203,11 @@ def to_recipients(to: Sequence[str | Recipient]) -> list[Recipient]:
     ]
 
 
+def has_precondition(delivery: delivery_pb2.Delivery) -> bool:
+    """Return whether any recipient of a delivery has a precondition."""
+    return any(each.HasField("precondition") for each in delivery.recipients)
+
+
 def build_delivery(
     raw: bytes,
     to: Sequence[str | Recipient],
@@ -225,6 +230,8 @@ def build_delivery(
             continue
         spec = Recipient(each) if isinstance(each, str) else each
         recipient = request.recipients.add(account_id=spec.account_id, incarnation=spec.incarnation)
+        if spec.precondition is not None:
+            recipient.precondition.CopyFrom(spec.precondition)
         if spec.blob_id:
             recipient.blob_id = spec.blob_id
         else:

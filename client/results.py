@@ -29,6 +29,8 @@ class Recipient:
     blob_id: str = ""
     # If set, delivery fails with AccountNotFoundError unless the account has this incarnation.
     incarnation: str = ""
+    # If set, delivery fails with EtagMismatchError unless it holds. This needs feature level 7.
+    precondition: delivery_pb2.RecipientPrecondition | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,6 +71,8 @@ class RecipientReceipt:
     blob_id: str = ""
     thread_id: str = ""
     served: common_pb2.Served = field(default_factory=common_pb2.Served)
+    # For a recipient with a precondition, these are the account's values when it was checked.
+    counters_before: delivery_pb2.AccountCounters | None = None
 
     @property
     def level_met(self) -> bool:
@@ -192,4 +196,5 @@ def _build_recipient_receipt(
         outcome.blob_id,
         outcome.thread_id,
         outcome.served,
+        outcome.counters_before if outcome.HasField("counters_before") else None,
     )

@@ -159,6 +159,8 @@ SUBMISSION_EVENTS = 7
 SENDING_OPTIONS = 7
 # The sending limits of the cluster can apply to SMTP submission, Sieve and forwarding.
 SHARED_SENDING_LIMITS = 7
+# Leaders check the precondition of a recipient, so gateways can cache their lookups.
+RECIPIENT_PRECONDITIONS = 7
 # This table maps each feature level to the release that introduced it.
 VERSIONS = MappingProxyType(
     {1: "0.2.0", 2: "0.3.0", 3: "0.4.0", 4: "0.5.0", 5: "0.6.0", 6: "0.7.0", 7: "0.8.0"}

@@ -255,6 +255,11 @@ class AddressDirectory:
                 return entry._replace(extension=extension)
         return None
 
+    def was_never_used(self, folded: str) -> bool:
+        """Return whether the earlier lookups have found complete pointers without an address."""
+        spellings = self._spellings.get(folded)
+        return spellings is not None and not spellings
+
     def was_deleted(self, address: MailAddress) -> bool:
         """Return whether the earlier lookups have found a deleted account for the address."""
         return self.get_deletion_time_ms(address) > 0

@@ -53,13 +53,17 @@ class DomainRenameGuard:
             return await directory.find(address)
         return entry
 
+    def excludes_rename(self, domain: str) -> bool:
+        """Return whether a recent read proves that no rename is changing the names of a domain."""
+        checked_s = self._checked_s.get(domain)
+        return checked_s is not None and time.monotonic() - checked_s < DOMAIN_INTENT_MAX_AGE_S
+
     async def _find_rename(
         self, directory: AddressDirectory, domain: str, *, use_cache: bool
     ) -> tuple[str, str] | None:
-        now_s = time.monotonic()
-        checked_s = self._checked_s.get(domain) if use_cache else None
-        if checked_s is not None and now_s - checked_s < DOMAIN_INTENT_MAX_AGE_S:
+        if use_cache and self.excludes_rename(domain):
             return None
+        now_s = time.monotonic()
         try:
             intent = await directory.find_exact(get_domain_intent_name(domain))
         except errors.AccountNotAllowedError:  # The certificate is limited to some accounts.

@@ -23,13 +23,14 @@ from mailraft.accounts.addresses.directory import (
     canonicalize,
 )
 from mailraft.accounts.addresses.name_index import NameIndex
+from mailraft.accounts.addresses.recipient_cache import RecipientCache
 from mailraft.accounts.addresses.rename_guard import DomainRenameGuard
 from mailraft.accounts.domains.cache import DomainCache
 from mailraft.accounts.domains.suspension import DomainSuspendedError
 from mailraft.accounts.domains.table import Domains, DomainTable
 from mailraft.client import AsyncClient
 from mailraft.common.pacing import Pacer
-from mailraft.v1 import account_pb2
+from mailraft.v1 import account_pb2, delivery_pb2
 from mailraft.wire import errors, limits
 from mailraft.wire.addresses import (
     MailAddress,
@@ -64,11 +65,15 @@ class LocalRecipient(NamedTuple):
     `original_address` is the address of the RCPT command. `final_address` is the address at which
     the expansion of aliases reached the account. If only a login back end knows the user, the
     account does not exist yet and has no incarnation.
+
+    A recipient with a `precondition` comes from a cache and may be out of date. Nothing may be done
+    for it before a delivery with that precondition has succeeded.
     """
 
     account: account_pb2.Account
     original_address: str
     final_address: str
+    precondition: delivery_pb2.RecipientPrecondition | None = None
 
 
 class ExternalForward(NamedTuple):
@@ -136,6 +141,7 @@ class AddressResolver:
         self._look_up = look_up
         self._index = NameIndex(mail)
         self._guard = DomainRenameGuard()
+        self._cache: RecipientCache | None = None
         self._source: DomainCache | DomainTable
         if isinstance(domains, DomainCache):
             self._source = domains
@@ -195,6 +201,33 @@ class AddressResolver:
             raise DomainSuspendedError
         return recipients
 
+    def enable_cache(self) -> RecipientCache:
+        """Make the lookups of recipients fill the cache that `guess` reads, and return it."""
+        if self._cache is None:
+            self._cache = RecipientCache()
+        return self._cache
+
+    async def guess(self, address: str) -> LocalRecipient | None:
+        """Return the cached recipient of an address, or None if the address must be resolved.
+
+        If the precondition of the result holds, `resolve` would have returned only that account.
+        """
+        table = await self.read_table()
+        cached = None if self._cache is None else self._cache.get(address, table)
+        if cached is None:
+            return None
+        account, final_address, precondition = cached
+        if table.has_suspensions and (
+            table.is_suspended(MailAddress.parse(address).domain)
+            or table.is_account_suspended(account.account_id)
+        ):
+            return None
+        if precondition.unused_address:
+            domain = ascii_domain(MailAddress.parse(address).domain)
+            if not self._guard.excludes_rename(domain):
+                return None
+        return LocalRecipient(account, address, final_address, precondition)
+
     async def find_route(self, address: str) -> AddressRoute:
         """Return the local and the external targets of an address, for mail that bypasses the MTA.
 
@@ -235,6 +268,7 @@ class AddressResolver:
     ) -> Mapping[DeliveryTarget, LocalRecipient]:
         expansion, parsed = self._new_expansion(catch_all=True), MailAddress.parse(address)
         entry = await expansion.find(parsed)
+        self._remember(address, parsed, entry, expansion)
         if entry is None or await expansion.is_dangling(parsed, entry):
             expansion.directory.check_available()
             return {}
@@ -245,6 +279,13 @@ class AddressResolver:
         # A message that has reached LMTP is always stored in at least one account.
         destinations = expansion.select_storing() or expansion.destinations
         return expansion.describe_recipients(destinations, address, parsed.domain)
+
+    def _remember(
+        self, address: str, parsed: MailAddress, entry: DirectoryEntry | None, expansion: _Expansion
+    ) -> None:
+        if self._cache is not None:
+            final_address = _format_address(expansion.with_domain(parsed, parsed.domain))
+            self._cache.record(address, final_address, entry, expansion.directory)
 
     async def find_login_account(self, name: str, *, query_backends: bool = False) -> str:
         """Return the id of the one account that a login name identifies, or "" if there is none.
@@ -295,6 +336,8 @@ class AddressResolver:
             MailAddress.parse(address),
         )
         entry = await expansion.find(parsed)
+        # Postfix asks before it accepts a message, so the delivery that follows needs no lookup.
+        self._remember(address, parsed, entry, expansion)
         exists = entry is not None and not await expansion.is_dangling(parsed, entry)
         if not exists:
             expansion.directory.check_available()

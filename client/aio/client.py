@@ -163,6 +163,11 @@ class AsyncClient(
         """The session, which holds the minimum account states for reads at Consistency.SESSION."""
         return self._session
 
+    @property
+    def known_feature_level(self) -> int:
+        """The feature level in this client's copy of the cluster map, or 1 if it has none yet."""
+        return self._transport.feature_level
+
     async def locate(self, account_id: str) -> cluster_pb2.LocateResponse:
         """Return the slot, shard, leader and nodes of an account id, whether or not the account
         exists.

@@ -74,6 +74,9 @@ class MessageCalls(BodyCalls, FlagCalls):
             delivery = calls.build_delivery(
                 raw, to, keywords, internal_time, args, self._get_compression()
             )
+            needed = feature_levels.RECIPIENT_PRECONDITIONS
+            if self._transport.feature_level < needed and calls.has_precondition(delivery):
+                self._require_feature_level(needed, args)
             if self._guard is not None:
                 self._guard_recipient(self._guard, delivery, args)
             transport, options = self._transport, self._build_write_options(args)

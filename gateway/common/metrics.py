@@ -56,6 +56,12 @@ class GatewayMetrics:
             buckets=_DURATION_BUCKETS_S,
             registry=registry,
         )
+        self.cached_recipients = create_counter(
+            "lmtp_cached_recipients",
+            "LMTP recipients that were accepted from the cache, by outcome: confirmed (the "
+            "delivery needed no lookup) or resolved (the address was looked up after the data).",
+            "outcome",
+        )
         self.recipients = create_counter(
             "lmtp_recipients",
             "LMTP recipients by outcome: delivered, deferred or refused.",

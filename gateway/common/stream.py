@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 import ssl
 from collections.abc import AsyncIterator, Callable
 from contextlib import suppress
@@ -72,6 +73,10 @@ class ProtocolStream:
         if len(line) > max_bytes:
             raise LineTooLongError
         return line.rstrip(b"\r\n")
+
+    def has_pending(self, pattern: re.Pattern[bytes]) -> bool:
+        """Return whether the input that has been received but not read begins with a pattern."""
+        return pattern.match(self._buffer) is not None
 
     async def read_exactly(self, count: int) -> bytes:
         """Read exactly `count` bytes. Raises ConnectionClosedError if the connection ends first."""

@@ -40,6 +40,7 @@ class ResolvedRecipient(NamedTuple):
     destinations: Mapping[DeliveryTarget, LocalRecipient]
     forwards: Sequence[ExternalForward] = ()
     refusal: str = ""
+    is_cached: bool = False  # It has one destination, which has a precondition.
 
     @property
     def is_list(self) -> bool:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import NamedTuple
+from typing import NamedTuple, cast
 
 from mailraft.accounts.addresses.resolver import (
     AddressResolver,
@@ -24,10 +24,16 @@ from mailraft.gateway.delivery.call_groups import CallGroups
 from mailraft.gateway.delivery.envelope import EnvelopePath
 from mailraft.gateway.delivery.forwarding import AliasForwarder
 from mailraft.gateway.delivery.header import ReceivedHeader
+from mailraft.gateway.delivery.lookups import RecipientLookups, have_common_account
 from mailraft.gateway.delivery.notifications import SuccessNotifier
 from mailraft.gateway.delivery.recipients import ResolvedRecipient, resolve_recipients
 from mailraft.gateway.delivery.replies import DELIVERED, TOO_LARGE, classify_reply, error_to_reply
-from mailraft.gateway.delivery.storing import Deliverer, DeliveryResult, identify_message
+from mailraft.gateway.delivery.storing import (
+    Deliverer,
+    DeliveryResult,
+    UnconfirmedRecipientError,
+    identify_message,
+)
 from mailraft.gateway.filtering.plan import Disposition, ReceivedMessage, Rejection
 from mailraft.gateway.filtering.service import MailFilter
 from mailraft.gateway.mailboxes.defaults import DefaultMailboxes
@@ -119,6 +125,7 @@ class LocalDelivery:
         self._forwarder = AliasForwarder(client, addresses, outbox)
         self._notifier = notifier
         self._metrics = metrics or GatewayMetrics()
+        self.lookups = RecipientLookups(client, addresses, mail_filter, self._metrics)
         self._bounces = BounceMatcher(client, addresses, self._metrics)
         self._quota_warnings = quota_warnings
         self._mail_log = mail_log or MailLog()
@@ -152,8 +159,33 @@ class LocalDelivery:
 
     async def deliver(self, envelope: DeliveryEnvelope, data: SpoolExtent) -> list[AddressOutcome]:
         """Deliver a message to resolved recipients, and return the outcome for each of them."""
-        recipients = envelope.recipients
         header = ReceivedHeader(data)
+        is_report = header.may_be_report(has_null_sender=envelope.has_null_sender)
+        recipients = envelope.recipients
+        # A report changes a submission before its own write can check a precondition.
+        if is_report or have_common_account(recipients):
+            recipients = await self.lookups.resolve_cached(recipients)
+            envelope = envelope._replace(recipients=recipients)
+        outcomes = await self._attempt(envelope, header, data, is_report=is_report)
+        if unconfirmed := [index for index, each in enumerate(outcomes) if each is None]:
+            resolved = await self.lookups.resolve_cached([recipients[each] for each in unconfirmed])
+            envelope = envelope._replace(recipients=resolved)
+            repeated = await self._attempt(envelope, header, data, is_report=is_report)
+            for index, outcome in zip(unconfirmed, repeated, strict=True):
+                outcomes[index] = outcome
+        assert None not in outcomes, "only a cached recipient can be left without an outcome"
+        return cast("list[AddressOutcome]", outcomes)
+
+    async def _attempt(
+        self,
+        envelope: DeliveryEnvelope,
+        header: ReceivedHeader,
+        data: SpoolExtent,
+        *,
+        is_report: bool,
+    ) -> list[AddressOutcome | None]:
+        """Return the outcome for each recipient, or None for a cached one that is not confirmed."""
+        recipients = envelope.recipients
         logged = envelope.describe(header, len(data))
         addresses = [each.path.address for each in recipients if not each.refusal]
         fields = format_trace_fields(envelope.sender, addresses)
@@ -174,17 +206,20 @@ class LocalDelivery:
         # The status changes first, so that it is current when a service learns of the report.
         report_failure = ""
         discarded: list[DeliveryTarget] = []
-        if header.may_be_report(has_null_sender=envelope.has_null_sender):
+        if is_report:
             report_failure, discarded = await self._apply_report(envelope, data)
         for target in discarded:
             local.pop(target, None)
         results = await self._deliverer.deliver(messages, local, shared, originals)
         results.update(dict.fromkeys(discarded, Disposition("discarded")))
-        outcomes = []
+        outcomes: list[AddressOutcome | None] = []
         pacer = Pacer()
         for each in recipients:
             if each.refusal:
                 outcomes.append(self.refuse(logged, each.path.address, each.refusal))
+                continue
+            if each.is_cached and not self._check_confirmation(each, results):
+                outcomes.append(None)
                 continue
             outcome = AddressOutcome(each.path.address)
             for target in each.destinations:
@@ -198,10 +233,31 @@ class LocalDelivery:
                 await self._notify(envelope, outcome, messages, each)
             self._metrics.recipients.labels(outcome.outcome).inc()
             outcomes.append(outcome)
+        await self._warn_of_quotas(local, results, size_bytes)
+        return outcomes
+
+    async def _warn_of_quotas(
+        self,
+        local: Mapping[DeliveryTarget, LocalRecipient],
+        results: Mapping[DeliveryTarget, DeliveryResult],
+        size_bytes: int,
+    ) -> None:
         if self._quota_warnings is not None:
             delivered = [local[each] for each in local if isinstance(results[each], Disposition)]
             await self._quota_warnings.check(delivered, size_bytes)
-        return outcomes
+
+    def _check_confirmation(
+        self, recipient: ResolvedRecipient, results: Mapping[DeliveryTarget, DeliveryResult]
+    ) -> bool:
+        """Return whether the write for a cached recipient has succeeded, and record the result."""
+        [target] = recipient.destinations
+        result = results[target]
+        if isinstance(result, Disposition):
+            self.lookups.record_confirmation()
+            return True
+        if isinstance(result, UnconfirmedRecipientError):
+            self.lookups.record_failure(result.failure)
+        return False
 
     async def _apply_report(
         self, envelope: DeliveryEnvelope, data: SpoolExtent

@@ -44,8 +44,22 @@ from mailraft.wire import errors, limits
 CONCURRENT_RECIPIENTS_MAX: Final = 8
 # During an outage, each recipient of a long list would otherwise wait for its own deadline.
 START_DEADLINE_S: Final = 240.0
+# No lookup has shown that the shard of a cached recipient is available, and a write that waits for
+# it holds a slot that the mail of other shards needs.
+CACHED_DEADLINE_S: Final = 3.0
 
 DeliveryResult = Disposition | Rejection | errors.MailraftError
+
+
+class UnconfirmedRecipientError(errors.AbortedError):
+    """The delivery to a cached recipient has not succeeded, so its address must be resolved.
+
+    `failure` is the error of the write, or None if no write was attempted.
+    """
+
+    def __init__(self, failure: errors.MailraftError | None = None) -> None:
+        super().__init__("the cached recipient has not been confirmed")
+        self.failure = failure
 
 
 class Deliverer:
@@ -221,6 +235,10 @@ class _Delivery:
         is_filtered = self._filter is not None and self._filter.applies_to(
             local.account, self._message
         )
+        is_small = len(self._message.content) <= limits.UPLOAD_ABOVE_BYTES
+        # Scripts and uploads have effects before the write that checks the precondition.
+        if local.precondition is not None and (is_filtered or not is_small):
+            raise UnconfirmedRecipientError
         if self._default_mailboxes is not None and (is_filtered or self._extension):
             await self._default_mailboxes.provide(local.account)
         mailbox = await find_extension_mailbox(self._client, account_id, self._extension)
@@ -241,8 +259,13 @@ class _Delivery:
             return
         self._mailboxes[account_id] = mailbox
         targets = () if mailbox is INBOX else (mailbox.target,)
-        recipient = Recipient(account_id, targets, incarnation=local.account.incarnation)
-        if len(self._message.content) <= limits.UPLOAD_ABOVE_BYTES:
+        recipient = Recipient(
+            account_id,
+            targets,
+            incarnation=local.account.incarnation,
+            precondition=local.precondition,
+        )
+        if is_small:
             self._inline.append(recipient)
         else:
             await self._upload_and_commit(recipient)
@@ -296,9 +319,11 @@ class _Delivery:
             self._record_receipts([RecipientReceipt(each.account_id, error) for each in recipients])
 
     async def _commit(self, raw: bytes, recipients: Sequence[Recipient]) -> None:
+        is_cached = all(each.precondition is not None for each in recipients)
+        deadline_s = CACHED_DEADLINE_S if is_cached else DEADLINE_S
         try:
             receipt = await self._client.deliver(
-                raw, recipients, request_id=self._message.request_id, deadline_s=DEADLINE_S
+                raw, recipients, request_id=self._message.request_id, deadline_s=deadline_s
             )
             receipts = receipt.recipients
         except errors.MailraftError as error:
@@ -307,13 +332,18 @@ class _Delivery:
 
     def _record_receipts(self, receipts: Iterable[RecipientReceipt]) -> None:
         for each in receipts:
+            local = self._recipients[each.account_id]
+            if each.counters_before is not None:
+                # The detection of retries and the quota warnings need the current values.
+                local.account.highest_modseq = each.counters_before.highest_modseq
+                local.account.usage.CopyFrom(each.counters_before.usage)
             if each.account_id in self._filtered:
                 self._receipts[each.account_id] = each
+            elif each.error is not None and local.precondition is not None:
+                self._results[each.account_id] = UnconfirmedRecipientError(each.error)
             elif each.error is not None:
                 self._results[each.account_id] = each.error
-            elif each.memberships and is_replay(
-                each.memberships[0].modseq, self._recipients[each.account_id].account
-            ):
+            elif each.memberships and is_replay(each.memberships[0].modseq, local.account):
                 self._results[each.account_id] = DUPLICATE
             else:
                 path = self._mailboxes[each.account_id].path

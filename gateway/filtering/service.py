@@ -51,10 +51,14 @@ class MailFilter:
 
     def applies_to(self, account: account_pb2.Account, message: ReceivedMessage) -> bool:
         """Return whether a script or a reply may affect a delivery, without calling the store."""
-        current = self._global_scripts.current
-        if current.has_own_scripts or has_scripts(account) or has_reply(account):
+        if self.applies_to_all_mail(account):
             return True
-        return current.files_spam and message.may_be_spam
+        return self._global_scripts.current.files_spam and message.may_be_spam
+
+    def applies_to_all_mail(self, account: account_pb2.Account) -> bool:
+        """Return whether the mail of an account is filtered whatever it contains."""
+        has_global_scripts = self._global_scripts.current.has_own_scripts
+        return has_global_scripts or has_scripts(account) or has_reply(account)
 
     def begin(
         self,

@@ -13,7 +13,7 @@ from contextlib import ExitStack, nullcontext, suppress
 from dataclasses import dataclass, field
 from typing import Final, NoReturn
 
-from mailraft.accounts.addresses.resolver import AddressResolver, ExternalTargetError
+from mailraft.accounts.addresses.resolver import AddressResolver
 from mailraft.client import AsyncClient
 from mailraft.common.pacing import Pacer
 from mailraft.gateway.common.account_memory import AccountMemory
@@ -37,13 +37,7 @@ from mailraft.gateway.delivery.envelope import EnvelopePath, parse_path
 from mailraft.gateway.delivery.header import QUEUE_ID_PATTERN, ReceivedHeader
 from mailraft.gateway.delivery.notifications import SuccessNotifier
 from mailraft.gateway.delivery.recipients import ResolvedRecipient
-from mailraft.gateway.delivery.replies import (
-    REPLY_MAX_BYTES,
-    TOO_LARGE,
-    UNKNOWN_USER,
-    append_id,
-    error_to_reply,
-)
+from mailraft.gateway.delivery.replies import REPLY_MAX_BYTES, TOO_LARGE, UNKNOWN_USER, append_id
 from mailraft.gateway.delivery.service import DeliveryEnvelope, LocalDelivery
 from mailraft.gateway.filtering.service import MailFilter
 from mailraft.gateway.mailboxes.defaults import DefaultMailboxes
@@ -56,7 +50,16 @@ LINE_MAX_BYTES: Final = 4_096  # The limit for one command line.
 IDLE_TIMEOUT_S: Final = 300.0  # RFC 5321 section 4.5.3.2.7
 RECIPIENTS_MAX: Final = limits.RECIPIENTS_PER_DELIVERY_MAX
 BAD_COMMANDS_MAX: Final = 20
+# This bounds the lookups that can follow the data. Postfix sends up to 50 recipients by default.
+CACHED_RECIPIENTS_MAX: Final = 64
 
+_PIPELINED_DATA = re.compile(
+    rb"(?:RCPT [^\n]{0,%d}+\n){0,%d}+(?:DATA\r?\n|BDAT )"
+    % (LINE_MAX_BYTES, CACHED_RECIPIENTS_MAX - 1),
+    re.IGNORECASE,
+)
+# These are the local parts of the default senders of address probes in Exim and Postfix.
+_PROBE_SENDERS: Final = frozenset({"", "double-bounce"})
 _BDAT = re.compile(r"(\d+)( LAST)?", re.IGNORECASE | re.ASCII)
 _UNPRINTABLE = re.compile(r"[^ -~]")
 _INVALID_UTF8 = re.compile(r"[\udc80-\udcff]")
@@ -164,6 +167,7 @@ class Lmtp:
         )
         self.busy_sessions = self._delivery.transactions
         self.lookups = CallGroups(self.busy_sessions)
+        self.recipients = self._delivery.lookups
 
     async def serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         """Serve one LMTP connection until either side closes it."""
@@ -323,26 +327,44 @@ class _LmtpSession:
         """
         if _INVALID_UTF8.search(path.address):
             return UNKNOWN_USER
-        addresses = self._lmtp.addresses
+        recipient = None
+        if self._may_use_cache(transaction):
+            recipient = await self._lmtp.recipients.guess(path)
+        if recipient is None:
+            recipient = await self._resolve(transaction, path)
+        if recipient.refusal:
+            return recipient.refusal
+        if not transaction.recipients:
+            transaction.account_id = next(iter(recipient.destinations)).account_id
+            transaction.spool = self._lmtp.budget.open_for_recipient(transaction.account_id)
+        transaction.recipients.append(recipient)
+        return ""
+
+    def _may_use_cache(self, transaction: _MailTransaction) -> bool:
+        """Return whether a refusal after the data has the same effect as one at RCPT.
+
+        That is so if the MTA has already asked to send the data, because it then has the message in
+        its queue. An MTA that waits for the reply to RCPT may be verifying the address. After a
+        wrong answer, it would accept mail that it can only bounce (backscatter).
+        """
+        return (
+            len(transaction.recipients) < CACHED_RECIPIENTS_MAX
+            and self._stream.has_pending(_PIPELINED_DATA)
+            # Postfix's probes include DATA with `lmtp_address_verify_target = data`.
+            and transaction.message.sender.partition("@")[0] not in _PROBE_SENDERS
+        )
+
+    async def _resolve(
+        self, transaction: _MailTransaction, path: EnvelopePath
+    ) -> ResolvedRecipient:
         try:
             with self._seat:
-                await self._take_seat(derive_queue_name(addresses, path.address), "RCPT")
+                await self._take_seat(derive_queue_name(self._lmtp.addresses, path.address), "RCPT")
                 # The waits would add up for a message with many recipients.
                 async with nullcontext() if transaction.recipients else self._lmtp.lookups.join():
-                    destinations = await addresses.resolve(path.address)
+                    return await self._lmtp.recipients.resolve(path)
         except AdmissionRefusedError:
-            return _BUSY
-        except ExternalTargetError as error:
-            return f"451 4.3.5 the MTA has to expand this alias: {error}"
-        except errors.MailraftError as error:
-            return error_to_reply(error)
-        if not destinations:
-            return UNKNOWN_USER
-        if not transaction.recipients:
-            transaction.account_id = next(iter(destinations)).account_id
-            transaction.spool = self._lmtp.budget.open_for_recipient(transaction.account_id)
-        transaction.recipients.append(ResolvedRecipient(path, destinations))
-        return ""
+            return ResolvedRecipient(path, {}, refusal=_BUSY)
 
     async def _take_seat(self, account_id: str, kind: str) -> None:
         # A transaction in the queue makes no call, so it is no reason for others to wait in groups.

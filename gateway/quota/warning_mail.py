@@ -82,7 +82,7 @@ class QuotaWarnings:
         last: int | None = 0
         if COLLECTION in account.document_collections:
             last = self._last_warnings.get(_get_cache_key(account))
-        percentage = _compute_percentage(account, size_bytes, 1)
+        percentage = compute_percentage(account, size_bytes, 1)
         is_changed = last is None or self._choose_level(percentage, last) != last
         return is_changed and account.account_id not in self._failed
 
@@ -117,7 +117,7 @@ class QuotaWarnings:
         document = documents.get(DOCUMENT)
         stored = document.content[:3] if document else b""
         last = int(stored) if stored.isdigit() else 0
-        percentage = _compute_percentage(account)
+        percentage = compute_percentage(account)
         level = self._choose_level(percentage, last)
         etag = document.etag if document else None
         put = PutDocument(DOCUMENT, b"%d" % level, if_etag=etag, if_absent=document is None)
@@ -143,7 +143,7 @@ def _get_cache_key(account: account_pb2.Account) -> tuple[str, str, str]:
     return account.account_id, account.incarnation, account.document_collections[COLLECTION].etag
 
 
-def _compute_percentage(
+def compute_percentage(
     account: account_pb2.Account, added_bytes: int = 0, added_messages: int = 0
 ) -> int:
     """Return how much of the storage quota or the message quota is used, whichever is more."""

@@ -144,6 +144,31 @@ class FilteringGateway:
         finally:
             writer.close()
 
+    async def send_pipelined(self, data: bytes, *to: str, sender: str = SENDER) -> list[str]:
+        """Send a message as Postfix does, and return the reply that decides for each recipient."""
+        reader, writer = await asyncio.open_connection("127.0.0.1", self.port)
+
+        async def read_reply() -> str:
+            while (line := await reader.readline())[3:4] == b"-":
+                pass
+            return line.decode().rstrip().partition(" (id ")[0]
+
+        commands = ["LHLO mta", f"MAIL FROM:<{sender}>", *(f"RCPT TO:<{each}>" for each in to)]
+        try:
+            async with asyncio.timeout(120):
+                writer.write("\r\n".join([*commands, "DATA", ""]).encode())
+                *replies, data_reply = [await read_reply() for _ in range(len(to) + 4)][3:]
+                if data_reply.startswith("354"):
+                    writer.write(data + b".\r\n")
+                return [await read_reply() if each[0] == "2" else each for each in replies]
+        finally:
+            writer.close()
+
+    def count_cached(self, outcome: str) -> float:
+        """Return how many of the recipients from the cache have had an outcome."""
+        name = "mailraft_gateway_lmtp_cached_recipients_total"
+        return self.registry.get_sample_value(name, {"outcome": outcome}) or 0
+
     def count(self, action: str) -> float:
         """Return how often the gateway has executed an action."""
         name = "mailraft_gateway_sieve_actions_total"

@@ -53,6 +53,7 @@ BATCH_ITEM_PATHS = {
     for path, method in _METHODS.items()
     if method.descriptor.input_type is field.message_type
 }
+_LOOKUP_PERMISSIONS = permissions.TABLE[BATCH_ITEM_PATHS["look_up_name"]]
 
 Item = TypeVar("Item")
 
@@ -172,7 +173,7 @@ def filter_request(
     denied. Any other forbidden request raises AccountNotAllowedError or MethodNotAllowedError.
     """
     if isinstance(request, delivery_pb2.DeliverMessagesRequest):
-        return _filter_deliveries(request, accounts)
+        return _filter_deliveries(request, accounts, granted)
     if isinstance(request, batch_pb2.ExecuteRequest):
         return _filter_batch_items(request, accounts, granted)
     _check(method, request, accounts, granted)
@@ -259,11 +260,25 @@ def _restrict_queue_entries(request: Any) -> None:
             queued_mail.mark_restricted(each)
 
 
+def _is_recipient_allowed(
+    recipient: delivery_pb2.Recipient, accounts: AccountScope, granted: Permissions
+) -> bool:
+    if recipient.account_id not in accounts:
+        return False
+    if not recipient.HasField("precondition"):
+        return True
+    # The result reveals the usage of the account, and whether a name has the address.
+    if permissions.is_limited(granted) and granted.isdisjoint(_LOOKUP_PERMISSIONS):
+        return False
+    address = recipient.precondition.unused_address
+    return not address or address in accounts
+
+
 def _filter_deliveries(
-    request: delivery_pb2.DeliverMessagesRequest, accounts: AccountScope
+    request: delivery_pb2.DeliverMessagesRequest, accounts: AccountScope, granted: Permissions
 ) -> FilteredRequest:
     allowed = [
-        [each.account_id in accounts for each in delivery.recipients]
+        [_is_recipient_allowed(each, accounts, granted) for each in delivery.recipients]
         for delivery in request.deliveries
     ]
     denied_count = sum(not is_allowed for each in allowed for is_allowed in each)
@@ -358,7 +373,10 @@ def _find_item_denial(
         if isinstance(inner, delivery_pb2.DeliverMessagesRequest):
             for delivery in inner.deliveries:
                 for recipient in delivery.recipients:
-                    accounts.check(recipient.account_id)
+                    if not _is_recipient_allowed(recipient, accounts, granted):
+                        raise errors.AccountNotAllowedError(
+                            "the certificate does not allow access to this account"
+                        )
         else:
             _check(BATCH_ITEM_PATHS[field], inner, accounts, granted)
     except errors.PermissionDeniedError as error:

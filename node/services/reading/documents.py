@@ -129,6 +129,12 @@ async def _check_led_shards(
             response.due_shards.append(replica.group)
 
 
+def read_summary_etag(view: View, account_id: str, record: record_pb2.AccountRecord) -> str:
+    """Return the value of Account.documents_etag."""
+    summary = documents.read_summary(view, account_id)
+    return "" if summary is None else _make_etag(record, summary.modseq)
+
+
 def add_summary(account: account_pb2.Account, view: View, record: record_pb2.AccountRecord) -> None:
     """Set the fields of an account that summarize its documents."""
     summary = documents.read_summary(view, account.account_id)

@@ -13,13 +13,13 @@ shard rejects only that recipient.
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Coroutine, Iterable, Sequence
 
 from mailraft.node.common.interfaces import Proposal
 from mailraft.node.replica.shard import Replica
 from mailraft.node.services import convert, validate, write_levels
 from mailraft.node.services.base import HandlerCall, run_concurrently, to_error
-from mailraft.node.services.writing import mutations, native_commands
+from mailraft.node.services.writing import mutations, native_commands, recipient_preconditions
 from mailraft.node.services.writing.content import DecompressionBudget
 from mailraft.node.services.writing.results import serialize_results, set_error, to_success_result
 from mailraft.node.services.writing.shard_commands import (
@@ -39,6 +39,11 @@ _METHOD_NAME = "DeliverMessages"
 # not used for the rest of the call.
 FALLBACK_RUNS_MAX = 4
 
+_GroupCommitter = Callable[
+    [list[DeliveryCommand], write_levels.ResolvedWriteLevel, DecompressionBudget, HandlerCall],
+    Coroutine[object, None, None],
+]
+
 
 async def DeliverMessages(
     request: pb.DeliverMessagesRequest, call: HandlerCall
@@ -50,8 +55,12 @@ async def DeliverMessages(
     for delivery, recipients in deliveries:
         add = response.results.add().recipients.add
         pending.append((delivery, recipients, [add() for _ in recipients]))
-    parts = await _build_commands(request.SerializeToString(), pending, budget, call)
-    await _commit_all(parts, request.write_options, budget, call)
+    has_preconditions = any([each.HasField("precondition") for _, to in deliveries for each in to])  # noqa: C419 - faster
+    # The native core only builds the commands, and declines a request with a field that it lacks.
+    native = recipient_preconditions.copy_without(request) if has_preconditions else request
+    parts = await _build_commands(native.SerializeToString(), pending, budget, call)
+    commit = _commit_conditionally if has_preconditions else _commit
+    await _commit_all(parts, request.write_options, commit, budget, call)
     level = call_stats.get_level_label(request)
     for code, count in Counter(
         [each.code for _, _, results in pending for each in results]
@@ -100,6 +109,7 @@ async def _build_commands_in_python(
 async def _commit_all(
     parts: list[DeliveryCommand],
     options: common_pb2.WriteOptions,
+    commit: _GroupCommitter,
     budget: DecompressionBudget,
     call: HandlerCall,
 ) -> None:
@@ -109,7 +119,7 @@ async def _commit_all(
         set_error([result for part in parts for result in part.results], error)
         return
     await run_concurrently(
-        [_commit(each, level, budget, call) for each in _group_commands(parts, level)]
+        [commit(each, level, budget, call) for each in _group_commands(parts, level)]
     )
 
 
@@ -127,6 +137,26 @@ def _group_commands(
     for part in parts:
         by_shard[part.replica].append(part)
     return by_shard.values()
+
+
+async def _commit_conditionally(
+    parts: list[DeliveryCommand],
+    level: write_levels.ResolvedWriteLevel,
+    budget: DecompressionBudget,
+    call: HandlerCall,
+) -> None:
+    """Commit one group of commands without the recipients whose preconditions do not hold."""
+    try:
+        verified = await recipient_preconditions.enforce(parts, call)
+    except Exception as error:  # noqa: BLE001 - to_error logs unexpected exceptions
+        set_error(
+            [result for part in parts for result in part.results], to_error(error, _METHOD_NAME)
+        )
+        return
+    if remaining := [part for part in parts if part.results]:
+        await _commit(remaining, level, budget, call)
+    for result, account in verified:
+        recipient_preconditions.report_counters(result, account)
 
 
 async def _commit(

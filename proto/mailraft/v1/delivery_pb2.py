@@ -22,6 +22,7 @@ _runtime_version.ValidateProtobufRuntimeVersion(
 _sym_db = _symbol_database.Default()
 
 
+from mailraft.v1 import account_pb2 as mailraft_dot_v1_dot_account__pb2
 from mailraft.v1 import change_pb2 as mailraft_dot_v1_dot_change__pb2
 from mailraft.v1 import common_pb2 as mailraft_dot_v1_dot_common__pb2
 from mailraft.v1 import document_pb2 as mailraft_dot_v1_dot_document__pb2
@@ -29,35 +30,39 @@ from mailraft.v1 import error_pb2 as mailraft_dot_v1_dot_error__pb2
 from mailraft.v1 import message_pb2 as mailraft_dot_v1_dot_message__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1amailraft/v1/delivery.proto\x12\x0bmailraft.v1\x1a\x18mailraft/v1/change.proto\x1a\x18mailraft/v1/common.proto\x1a\x1amailraft/v1/document.proto\x1a\x17mailraft/v1/error.proto\x1a\x19mailraft/v1/message.proto\"G\n\x07\x43ontent\x12\r\n\x03raw\x18\x01 \x01(\x0cH\x00\x12!\n\x04zstd\x18\x02 \x01(\x0b\x32\x11.mailraft.v1.ZstdH\x00\x42\n\n\x08\x65ncoding\"L\n\x04Zstd\x12\x0c\n\x04\x64\x61ta\x18\x01 \x01(\x0c\x12\x12\n\nsize_bytes\x18\x02 \x01(\x04\x12\x0e\n\x06sha256\x18\x03 \x01(\x0c\x12\x12\n\ndictionary\x18\x04 \x01(\r\"u\n\x16\x44\x65liverMessagesRequest\x12)\n\ndeliveries\x18\x01 \x03(\x0b\x32\x15.mailraft.v1.Delivery\x12\x30\n\rwrite_options\x18\x03 \x01(\x0b\x32\x19.mailraft.v1.WriteOptions\"\xf5\x01\n\x08\x44\x65livery\x12\x12\n\nrequest_id\x18\x01 \x01(\x0c\x12%\n\x07\x63ontent\x18\x02 \x01(\x0b\x32\x14.mailraft.v1.Content\x12%\n\x07\x64\x65rived\x18\x03 \x01(\x0b\x32\x14.mailraft.v1.Derived\x12\x18\n\x10internal_time_ms\x18\x04 \x01(\x03\x12*\n\nrecipients\x18\x05 \x03(\x0b\x32\x16.mailraft.v1.Recipient\x12\x13\n\x0btraceparent\x18\x06 \x01(\t\x12\x1a\n\rexact_time_ms\x18\x07 \x01(\x03H\x00\x88\x01\x01\x42\x10\n\x0e_exact_time_ms\"\x84\x01\n\tRecipient\x12\x12\n\naccount_id\x18\x01 \x01(\t\x12\x0f\n\x07\x62lob_id\x18\x02 \x01(\t\x12+\n\x07targets\x18\x03 \x03(\x0b\x32\x1a.mailraft.v1.MailboxTarget\x12\x10\n\x08keywords\x18\x04 \x03(\t\x12\x13\n\x0bincarnation\x18\x05 \x01(\t\"G\n\x17\x44\x65liverMessagesResponse\x12,\n\x07results\x18\x01 \x03(\x0b\x32\x1b.mailraft.v1.DeliveryResult\"B\n\x0e\x44\x65liveryResult\x12\x30\n\nrecipients\x18\x01 \x03(\x0b\x32\x1c.mailraft.v1.RecipientResult\"\x8c\x02\n\x0fRecipientResult\x12\x0c\n\x04\x63ode\x18\x01 \x01(\x05\x12(\n\x06reason\x18\x02 \x01(\x0e\x32\x18.mailraft.v1.ErrorReason\x12\x0f\n\x07message\x18\x03 \x01(\t\x12\x12\n\nmessage_id\x18\x04 \x01(\t\x12,\n\x0bmemberships\x18\x05 \x03(\x0b\x32\x17.mailraft.v1.Membership\x12\r\n\x05state\x18\x06 \x01(\t\x12\x0f\n\x07\x62lob_id\x18\x07 \x01(\t\x12\x11\n\tthread_id\x18\x08 \x01(\t\x12#\n\x06served\x18\t \x01(\x0b\x32\x13.mailraft.v1.Served\x12\x16\n\x0eretry_after_ms\x18\n \x01(\r\"\xc9\x02\n\x15\x41ppendMessagesRequest\x12\x12\n\naccount_id\x18\x01 \x01(\t\x12\x12\n\nrequest_id\x18\x02 \x01(\x0c\x12\x30\n\rwrite_options\x18\x03 \x01(\x0b\x32\x19.mailraft.v1.WriteOptions\x12)\n\x08messages\x18\x04 \x03(\x0b\x32\x17.mailraft.v1.AppendItem\x12\x35\n\x10\x64ocument_changes\x18\x05 \x03(\x0b\x32\x1b.mailraft.v1.DocumentChange\x12\x14\n\x0cignore_quota\x18\x06 \x01(\x08\x12\x19\n\x11quota_grace_bytes\x18\x07 \x01(\x04\x12\'\n\x05\x63\x61use\x18\x08 \x01(\x0e\x32\x18.mailraft.v1.ChangeCause\x12\x1a\n\x12replace_message_id\x18\t \x01(\t\"\xb8\x02\n\nAppendItem\x12\'\n\x07\x63ontent\x18\x01 \x01(\x0b\x32\x14.mailraft.v1.ContentH\x00\x12\x11\n\x07\x62lob_id\x18\x02 \x01(\tH\x00\x12+\n\x07targets\x18\x03 \x03(\x0b\x32\x1a.mailraft.v1.MailboxTarget\x12\x10\n\x08keywords\x18\x04 \x03(\t\x12\x18\n\x10internal_time_ms\x18\x05 \x01(\x03\x12%\n\x07\x64\x65rived\x18\x06 \x01(\x0b\x32\x14.mailraft.v1.Derived\x12\x0f\n\x07\x64\x65leted\x18\x07 \x01(\x08\x12\x0b\n\x03uid\x18\x08 \x01(\r\x12\x1a\n\rexact_time_ms\x18\t \x01(\x03H\x01\x88\x01\x01\x12\x18\n\x10thread_reference\x18\x0c \x01(\tB\x08\n\x06sourceB\x10\n\x0e_exact_time_ms\"\x93\x01\n\x16\x41ppendMessagesResponse\x12\r\n\x05state\x18\x01 \x01(\t\x12#\n\x06served\x18\x02 \x01(\x0b\x32\x13.mailraft.v1.Served\x12.\n\x08messages\x18\x03 \x03(\x0b\x32\x1c.mailraft.v1.AppendedMessage\x12\x15\n\rdocument_etag\x18\x04 \x01(\t\"\x8b\x01\n\x0f\x41ppendedMessage\x12\x12\n\nmessage_id\x18\x01 \x01(\t\x12\x0f\n\x07\x62lob_id\x18\x02 \x01(\t\x12\x11\n\tthread_id\x18\x03 \x01(\t\x12\x12\n\nsize_bytes\x18\x04 \x01(\x04\x12,\n\x0bmemberships\x18\x05 \x03(\x0b\x32\x17.mailraft.v1.Membershipb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1amailraft/v1/delivery.proto\x12\x0bmailraft.v1\x1a\x19mailraft/v1/account.proto\x1a\x18mailraft/v1/change.proto\x1a\x18mailraft/v1/common.proto\x1a\x1amailraft/v1/document.proto\x1a\x17mailraft/v1/error.proto\x1a\x19mailraft/v1/message.proto\"G\n\x07\x43ontent\x12\r\n\x03raw\x18\x01 \x01(\x0cH\x00\x12!\n\x04zstd\x18\x02 \x01(\x0b\x32\x11.mailraft.v1.ZstdH\x00\x42\n\n\x08\x65ncoding\"L\n\x04Zstd\x12\x0c\n\x04\x64\x61ta\x18\x01 \x01(\x0c\x12\x12\n\nsize_bytes\x18\x02 \x01(\x04\x12\x0e\n\x06sha256\x18\x03 \x01(\x0c\x12\x12\n\ndictionary\x18\x04 \x01(\r\"u\n\x16\x44\x65liverMessagesRequest\x12)\n\ndeliveries\x18\x01 \x03(\x0b\x32\x15.mailraft.v1.Delivery\x12\x30\n\rwrite_options\x18\x03 \x01(\x0b\x32\x19.mailraft.v1.WriteOptions\"\xf5\x01\n\x08\x44\x65livery\x12\x12\n\nrequest_id\x18\x01 \x01(\x0c\x12%\n\x07\x63ontent\x18\x02 \x01(\x0b\x32\x14.mailraft.v1.Content\x12%\n\x07\x64\x65rived\x18\x03 \x01(\x0b\x32\x14.mailraft.v1.Derived\x12\x18\n\x10internal_time_ms\x18\x04 \x01(\x03\x12*\n\nrecipients\x18\x05 \x03(\x0b\x32\x16.mailraft.v1.Recipient\x12\x13\n\x0btraceparent\x18\x06 \x01(\t\x12\x1a\n\rexact_time_ms\x18\x07 \x01(\x03H\x00\x88\x01\x01\x42\x10\n\x0e_exact_time_ms\"\xbe\x01\n\tRecipient\x12\x12\n\naccount_id\x18\x01 \x01(\t\x12\x0f\n\x07\x62lob_id\x18\x02 \x01(\t\x12+\n\x07targets\x18\x03 \x03(\x0b\x32\x1a.mailraft.v1.MailboxTarget\x12\x10\n\x08keywords\x18\x04 \x03(\t\x12\x13\n\x0bincarnation\x18\x05 \x01(\t\x12\x38\n\x0cprecondition\x18\x06 \x01(\x0b\x32\".mailraft.v1.RecipientPrecondition\"U\n\x15RecipientPrecondition\x12\x0c\n\x04\x65tag\x18\x01 \x01(\t\x12\x16\n\x0e\x64ocuments_etag\x18\x02 \x01(\t\x12\x16\n\x0eunused_address\x18\x03 \x01(\t\"L\n\x0f\x41\x63\x63ountCounters\x12!\n\x05usage\x18\x01 \x01(\x0b\x32\x12.mailraft.v1.Usage\x12\x16\n\x0ehighest_modseq\x18\x02 \x01(\x04\"G\n\x17\x44\x65liverMessagesResponse\x12,\n\x07results\x18\x01 \x03(\x0b\x32\x1b.mailraft.v1.DeliveryResult\"B\n\x0e\x44\x65liveryResult\x12\x30\n\nrecipients\x18\x01 \x03(\x0b\x32\x1c.mailraft.v1.RecipientResult\"\xc3\x02\n\x0fRecipientResult\x12\x0c\n\x04\x63ode\x18\x01 \x01(\x05\x12(\n\x06reason\x18\x02 \x01(\x0e\x32\x18.mailraft.v1.ErrorReason\x12\x0f\n\x07message\x18\x03 \x01(\t\x12\x12\n\nmessage_id\x18\x04 \x01(\t\x12,\n\x0bmemberships\x18\x05 \x03(\x0b\x32\x17.mailraft.v1.Membership\x12\r\n\x05state\x18\x06 \x01(\t\x12\x0f\n\x07\x62lob_id\x18\x07 \x01(\t\x12\x11\n\tthread_id\x18\x08 \x01(\t\x12#\n\x06served\x18\t \x01(\x0b\x32\x13.mailraft.v1.Served\x12\x16\n\x0eretry_after_ms\x18\n \x01(\r\x12\x35\n\x0f\x63ounters_before\x18\x0b \x01(\x0b\x32\x1c.mailraft.v1.AccountCounters\"\xc9\x02\n\x15\x41ppendMessagesRequest\x12\x12\n\naccount_id\x18\x01 \x01(\t\x12\x12\n\nrequest_id\x18\x02 \x01(\x0c\x12\x30\n\rwrite_options\x18\x03 \x01(\x0b\x32\x19.mailraft.v1.WriteOptions\x12)\n\x08messages\x18\x04 \x03(\x0b\x32\x17.mailraft.v1.AppendItem\x12\x35\n\x10\x64ocument_changes\x18\x05 \x03(\x0b\x32\x1b.mailraft.v1.DocumentChange\x12\x14\n\x0cignore_quota\x18\x06 \x01(\x08\x12\x19\n\x11quota_grace_bytes\x18\x07 \x01(\x04\x12\'\n\x05\x63\x61use\x18\x08 \x01(\x0e\x32\x18.mailraft.v1.ChangeCause\x12\x1a\n\x12replace_message_id\x18\t \x01(\t\"\xb8\x02\n\nAppendItem\x12\'\n\x07\x63ontent\x18\x01 \x01(\x0b\x32\x14.mailraft.v1.ContentH\x00\x12\x11\n\x07\x62lob_id\x18\x02 \x01(\tH\x00\x12+\n\x07targets\x18\x03 \x03(\x0b\x32\x1a.mailraft.v1.MailboxTarget\x12\x10\n\x08keywords\x18\x04 \x03(\t\x12\x18\n\x10internal_time_ms\x18\x05 \x01(\x03\x12%\n\x07\x64\x65rived\x18\x06 \x01(\x0b\x32\x14.mailraft.v1.Derived\x12\x0f\n\x07\x64\x65leted\x18\x07 \x01(\x08\x12\x0b\n\x03uid\x18\x08 \x01(\r\x12\x1a\n\rexact_time_ms\x18\t \x01(\x03H\x01\x88\x01\x01\x12\x18\n\x10thread_reference\x18\x0c \x01(\tB\x08\n\x06sourceB\x10\n\x0e_exact_time_ms\"\x93\x01\n\x16\x41ppendMessagesResponse\x12\r\n\x05state\x18\x01 \x01(\t\x12#\n\x06served\x18\x02 \x01(\x0b\x32\x13.mailraft.v1.Served\x12.\n\x08messages\x18\x03 \x03(\x0b\x32\x1c.mailraft.v1.AppendedMessage\x12\x15\n\rdocument_etag\x18\x04 \x01(\t\"\x8b\x01\n\x0f\x41ppendedMessage\x12\x12\n\nmessage_id\x18\x01 \x01(\t\x12\x0f\n\x07\x62lob_id\x18\x02 \x01(\t\x12\x11\n\tthread_id\x18\x03 \x01(\t\x12\x12\n\nsize_bytes\x18\x04 \x01(\x04\x12,\n\x0bmemberships\x18\x05 \x03(\x0b\x32\x17.mailraft.v1.Membershipb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'mailraft.v1.delivery_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
-  _globals['_CONTENT']._serialized_start=175
-  _globals['_CONTENT']._serialized_end=246
-  _globals['_ZSTD']._serialized_start=248
-  _globals['_ZSTD']._serialized_end=324
-  _globals['_DELIVERMESSAGESREQUEST']._serialized_start=326
-  _globals['_DELIVERMESSAGESREQUEST']._serialized_end=443
-  _globals['_DELIVERY']._serialized_start=446
-  _globals['_DELIVERY']._serialized_end=691
-  _globals['_RECIPIENT']._serialized_start=694
-  _globals['_RECIPIENT']._serialized_end=826
-  _globals['_DELIVERMESSAGESRESPONSE']._serialized_start=828
-  _globals['_DELIVERMESSAGESRESPONSE']._serialized_end=899
-  _globals['_DELIVERYRESULT']._serialized_start=901
-  _globals['_DELIVERYRESULT']._serialized_end=967
-  _globals['_RECIPIENTRESULT']._serialized_start=970
-  _globals['_RECIPIENTRESULT']._serialized_end=1238
-  _globals['_APPENDMESSAGESREQUEST']._serialized_start=1241
-  _globals['_APPENDMESSAGESREQUEST']._serialized_end=1570
-  _globals['_APPENDITEM']._serialized_start=1573
-  _globals['_APPENDITEM']._serialized_end=1885
-  _globals['_APPENDMESSAGESRESPONSE']._serialized_start=1888
-  _globals['_APPENDMESSAGESRESPONSE']._serialized_end=2035
-  _globals['_APPENDEDMESSAGE']._serialized_start=2038
-  _globals['_APPENDEDMESSAGE']._serialized_end=2177
+  _globals['_CONTENT']._serialized_start=202
+  _globals['_CONTENT']._serialized_end=273
+  _globals['_ZSTD']._serialized_start=275
+  _globals['_ZSTD']._serialized_end=351
+  _globals['_DELIVERMESSAGESREQUEST']._serialized_start=353
+  _globals['_DELIVERMESSAGESREQUEST']._serialized_end=470
+  _globals['_DELIVERY']._serialized_start=473
+  _globals['_DELIVERY']._serialized_end=718
+  _globals['_RECIPIENT']._serialized_start=721
+  _globals['_RECIPIENT']._serialized_end=911
+  _globals['_RECIPIENTPRECONDITION']._serialized_start=913
+  _globals['_RECIPIENTPRECONDITION']._serialized_end=998
+  _globals['_ACCOUNTCOUNTERS']._serialized_start=1000
+  _globals['_ACCOUNTCOUNTERS']._serialized_end=1076
+  _globals['_DELIVERMESSAGESRESPONSE']._serialized_start=1078
+  _globals['_DELIVERMESSAGESRESPONSE']._serialized_end=1149
+  _globals['_DELIVERYRESULT']._serialized_start=1151
+  _globals['_DELIVERYRESULT']._serialized_end=1217
+  _globals['_RECIPIENTRESULT']._serialized_start=1220
+  _globals['_RECIPIENTRESULT']._serialized_end=1543
+  _globals['_APPENDMESSAGESREQUEST']._serialized_start=1546
+  _globals['_APPENDMESSAGESREQUEST']._serialized_end=1875
+  _globals['_APPENDITEM']._serialized_start=1878
+  _globals['_APPENDITEM']._serialized_end=2190
+  _globals['_APPENDMESSAGESRESPONSE']._serialized_start=2193
+  _globals['_APPENDMESSAGESRESPONSE']._serialized_end=2340
+  _globals['_APPENDEDMESSAGE']._serialized_start=2343
+  _globals['_APPENDEDMESSAGE']._serialized_end=2482
 # @@protoc_insertion_point(module_scope)

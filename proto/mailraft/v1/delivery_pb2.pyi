@@ -7,6 +7,7 @@ from collections import abc as _abc
 from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
 from google.protobuf.internal import containers as _containers
+from mailraft.v1 import account_pb2 as _account_pb2
 from mailraft.v1 import change_pb2 as _change_pb2
 from mailraft.v1 import common_pb2 as _common_pb2
 from mailraft.v1 import document_pb2 as _document_pb2
@@ -204,6 +205,7 @@ class Recipient(_message.Message):
     TARGETS_FIELD_NUMBER: _builtins.int
     KEYWORDS_FIELD_NUMBER: _builtins.int
     INCARNATION_FIELD_NUMBER: _builtins.int
+    PRECONDITION_FIELD_NUMBER: _builtins.int
     account_id: _builtins.str
     blob_id: _builtins.str
     """A blob that was uploaded to this account, to deliver instead of Delivery.content. If empty,
@@ -217,6 +219,10 @@ class Recipient(_message.Message):
 
     @_builtins.property
     def keywords(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    @_builtins.property
+    def precondition(self) -> Global___RecipientPrecondition:
+        """A node older than 0.8.0 ignores this field, so send it only at feature level 7."""
+
     def __init__(
         self,
         *,
@@ -225,14 +231,77 @@ class Recipient(_message.Message):
         targets: _abc.Iterable[_message_pb2.MailboxTarget] | None = ...,
         keywords: _abc.Iterable[_builtins.str] | None = ...,
         incarnation: _builtins.str = ...,
+        precondition: Global___RecipientPrecondition | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["precondition", b"precondition"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["account_id", b"account_id", "blob_id", b"blob_id", "incarnation", b"incarnation", "keywords", b"keywords", "targets", b"targets"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["account_id", b"account_id", "blob_id", b"blob_id", "incarnation", b"incarnation", "keywords", b"keywords", "precondition", b"precondition", "targets", b"targets"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Recipient: _TypeAlias = Recipient  # noqa: Y015
+
+@_typing.final
+class RecipientPrecondition(_message.Message):
+    """What a caller that has cached the lookup of a recipient relies on. The leader checks it as a LEASE
+    read would, immediately before it proposes the delivery, and also for a retry of a delivery that
+    has been stored. It fails with ETAG_MISMATCH, also if the account does not exist or if the leader
+    cannot decide at present. Look the recipient up again in that case. The certificate must allow
+    LookUpName for the same names.
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ETAG_FIELD_NUMBER: _builtins.int
+    DOCUMENTS_ETAG_FIELD_NUMBER: _builtins.int
+    UNUSED_ADDRESS_FIELD_NUMBER: _builtins.int
+    etag: _builtins.str
+    """The account must have this Account.etag, which also identifies its incarnation."""
+    documents_etag: _builtins.str
+    """The account must have this Account.documents_etag, even if it is empty."""
+    unused_address: _builtins.str
+    """A folded address whose local part is the account ID, or empty. No account or alias may ever have
+    had this name in any spelling (see LookUpNameResponse.address_spellings).
+    """
+    def __init__(
+        self,
+        *,
+        etag: _builtins.str = ...,
+        documents_etag: _builtins.str = ...,
+        unused_address: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["documents_etag", b"documents_etag", "etag", b"etag", "unused_address", b"unused_address"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RecipientPrecondition: _TypeAlias = RecipientPrecondition  # noqa: Y015
+
+@_typing.final
+class AccountCounters(_message.Message):
+    """The values of an account that change with its mail, at the check of a RecipientPrecondition."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    USAGE_FIELD_NUMBER: _builtins.int
+    HIGHEST_MODSEQ_FIELD_NUMBER: _builtins.int
+    highest_modseq: _builtins.int
+    @_builtins.property
+    def usage(self) -> _account_pb2.Usage: ...
+    def __init__(
+        self,
+        *,
+        usage: _account_pb2.Usage | None = ...,
+        highest_modseq: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["usage", b"usage"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["highest_modseq", b"highest_modseq", "usage", b"usage"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___AccountCounters: _TypeAlias = AccountCounters  # noqa: Y015
 
 @_typing.final
 class DeliverMessagesResponse(_message.Message):
@@ -296,6 +365,7 @@ class RecipientResult(_message.Message):
     THREAD_ID_FIELD_NUMBER: _builtins.int
     SERVED_FIELD_NUMBER: _builtins.int
     RETRY_AFTER_MS_FIELD_NUMBER: _builtins.int
+    COUNTERS_BEFORE_FIELD_NUMBER: _builtins.int
     code: _builtins.int
     """A google.rpc.Code. It is 0 if the message was delivered."""
     reason: _error_pb2.ErrorReason.ValueType
@@ -318,6 +388,10 @@ class RecipientResult(_message.Message):
     def served(self) -> _common_pb2.Served:
         """How the delivery was served. It is per recipient because recipients may be in different shards."""
 
+    @_builtins.property
+    def counters_before(self) -> Global___AccountCounters:
+        """Set if the message was delivered to a recipient that has a precondition."""
+
     def __init__(
         self,
         *,
@@ -331,10 +405,11 @@ class RecipientResult(_message.Message):
         thread_id: _builtins.str = ...,
         served: _common_pb2.Served | None = ...,
         retry_after_ms: _builtins.int = ...,
+        counters_before: Global___AccountCounters | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["served", b"served"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["counters_before", b"counters_before", "served", b"served"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["blob_id", b"blob_id", "code", b"code", "memberships", b"memberships", "message", b"message", "message_id", b"message_id", "reason", b"reason", "retry_after_ms", b"retry_after_ms", "served", b"served", "state", b"state", "thread_id", b"thread_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["blob_id", b"blob_id", "code", b"code", "counters_before", b"counters_before", "memberships", b"memberships", "message", b"message", "message_id", b"message_id", "reason", b"reason", "retry_after_ms", b"retry_after_ms", "served", b"served", "state", b"state", "thread_id", b"thread_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

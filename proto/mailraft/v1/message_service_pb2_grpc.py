@@ -174,9 +174,10 @@ class MessageServiceServicer:
         50 MiB (see Content.raw).
 
         Errors per recipient: ACCOUNT_NOT_FOUND, MAILBOX_NOT_FOUND, BLOB_NOT_FOUND, OVER_QUOTA,
-        MESSAGE_TOO_LARGE, CONTENT_MISMATCH, LIMIT_REACHED, and the errors of every mutation. The
-        entire call fails only with BAD_FIELD if it is malformed, with LIMIT_REACHED if it is too
-        large, with SHUTTING_DOWN or OVERLOADED, or with an authentication or authorization error.
+        MESSAGE_TOO_LARGE, CONTENT_MISMATCH, LIMIT_REACHED, ETAG_MISMATCH, and the errors of every
+        mutation. The entire call fails only with BAD_FIELD if it is malformed, with LIMIT_REACHED if it
+        is too large, with SHUTTING_DOWN or OVERLOADED, or with an authentication or authorization
+        error.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -50,9 +50,10 @@ class MessageServiceStub:
     50 MiB (see Content.raw).
 
     Errors per recipient: ACCOUNT_NOT_FOUND, MAILBOX_NOT_FOUND, BLOB_NOT_FOUND, OVER_QUOTA,
-    MESSAGE_TOO_LARGE, CONTENT_MISMATCH, LIMIT_REACHED, and the errors of every mutation. The
-    entire call fails only with BAD_FIELD if it is malformed, with LIMIT_REACHED if it is too
-    large, with SHUTTING_DOWN or OVERLOADED, or with an authentication or authorization error.
+    MESSAGE_TOO_LARGE, CONTENT_MISMATCH, LIMIT_REACHED, ETAG_MISMATCH, and the errors of every
+    mutation. The entire call fails only with BAD_FIELD if it is malformed, with LIMIT_REACHED if it
+    is too large, with SHUTTING_DOWN or OVERLOADED, or with an authentication or authorization
+    error.
     """
     AppendMessages: _grpc.UnaryUnaryMultiCallable[_delivery_pb2.AppendMessagesRequest, _delivery_pb2.AppendMessagesResponse]
     """Appends messages atomically (APPEND, RFC 9051 section 6.3.12; MULTIAPPEND, RFC 3502;
@@ -163,9 +164,10 @@ class MessageServiceAsyncStub(MessageServiceStub):
     50 MiB (see Content.raw).
 
     Errors per recipient: ACCOUNT_NOT_FOUND, MAILBOX_NOT_FOUND, BLOB_NOT_FOUND, OVER_QUOTA,
-    MESSAGE_TOO_LARGE, CONTENT_MISMATCH, LIMIT_REACHED, and the errors of every mutation. The
-    entire call fails only with BAD_FIELD if it is malformed, with LIMIT_REACHED if it is too
-    large, with SHUTTING_DOWN or OVERLOADED, or with an authentication or authorization error.
+    MESSAGE_TOO_LARGE, CONTENT_MISMATCH, LIMIT_REACHED, ETAG_MISMATCH, and the errors of every
+    mutation. The entire call fails only with BAD_FIELD if it is malformed, with LIMIT_REACHED if it
+    is too large, with SHUTTING_DOWN or OVERLOADED, or with an authentication or authorization
+    error.
     """
     AppendMessages: _aio.UnaryUnaryMultiCallable[_delivery_pb2.AppendMessagesRequest, _delivery_pb2.AppendMessagesResponse]  # type: ignore[assignment]
     """Appends messages atomically (APPEND, RFC 9051 section 6.3.12; MULTIAPPEND, RFC 3502;
@@ -279,9 +281,10 @@ class MessageServiceServicer(metaclass=_abc_1.ABCMeta):
         50 MiB (see Content.raw).
 
         Errors per recipient: ACCOUNT_NOT_FOUND, MAILBOX_NOT_FOUND, BLOB_NOT_FOUND, OVER_QUOTA,
-        MESSAGE_TOO_LARGE, CONTENT_MISMATCH, LIMIT_REACHED, and the errors of every mutation. The
-        entire call fails only with BAD_FIELD if it is malformed, with LIMIT_REACHED if it is too
-        large, with SHUTTING_DOWN or OVERLOADED, or with an authentication or authorization error.
+        MESSAGE_TOO_LARGE, CONTENT_MISMATCH, LIMIT_REACHED, ETAG_MISMATCH, and the errors of every
+        mutation. The entire call fails only with BAD_FIELD if it is malformed, with LIMIT_REACHED if it
+        is too large, with SHUTTING_DOWN or OVERLOADED, or with an authentication or authorization
+        error.
         """
 
     @_abc_1.abstractmethod

@@ -219,7 +219,7 @@ async def test_pop3_session(user, commands):
 
 
 LMTP_COSTS = {
-    "": Cost(1, "DeliverMessages GetAccount"),
+    "": Cost(1, "DeliverMessages"),
     'require "fileinto"; fileinto "Work";': Cost(1, "DeliverMessages GetAccount"),
     'require "duplicate"; if duplicate { discard; }': Cost(
         1, "GetAccount", tunneled="AppendMessages GetDocuments"
@@ -248,9 +248,9 @@ FOREIGN_BOUNCE = (
 
 
 async def test_bounce_without_a_submission(user):
-    """For a user who does not send through the API, a bounce costs as much as other mail."""
+    """For a user who does not send through the API, a bounce costs only its lookup more."""
     cost = await user.measure(lambda _: user.receive_message(FOREIGN_BOUNCE))
-    check_cost(cost, LMTP_COSTS[""])
+    check_cost(cost, Cost(1, "DeliverMessages GetAccount"))
 
 
 SERVICE_CALLS = {

@@ -102,7 +102,7 @@ async def test_the_common_case_needs_no_additional_call(
     assert calls == {"GetAccount": 1, "deliver": 1}
     calls.clear()
     assert await other.send(make_message(), user.name, plain.name) == [DELIVERED] * 2
-    assert calls == {"GetAccount": 2, "deliver": 1}
+    assert calls == {"GetAccount": 1, "deliver": 1}  # The plain recipient is cached by now.
     assert await user.count_messages() == {"Work": 3}
 
 
