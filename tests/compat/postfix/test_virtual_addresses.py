@@ -6,6 +6,7 @@ import asyncio
 import itertools
 import smtplib
 from dataclasses import dataclass, field
+from unittest import mock
 
 import pytest
 
@@ -16,6 +17,7 @@ from mailraft.accounts.aliases.table import delete_alias, set_alias
 from mailraft.accounts.renaming.account import rename_account
 from mailraft.accounts.shares.policy import SharingPolicy
 from mailraft.client import AsyncClient, MailboxRole
+from mailraft.gateway.delivery.lookups import RecipientLookups
 from mailraft.passwords import hashes as passwords
 from postfix_instance import Postfix
 
@@ -188,6 +190,17 @@ async def test_an_address_extension_cannot_select_sent_or_trash(site: MailSite) 
     await site.set_alias("g@example.org", "gina")
     for address in ("gina+sent@example.org", "g+trash@example.org"):
         assert await site.send(address) == ["gina/INBOX"]
+
+
+async def test_the_first_message_needs_no_lookup_at_delivery(site: MailSite) -> None:
+    """Postfix's own lookup fills the cache, and a deleted account is still refused in SMTP."""
+    address = "cached@example.org"
+    await site.create(address)
+    with mock.patch.object(RecipientLookups, "record_confirmation") as confirmation:
+        assert await site.send(address) == [f"{address}/INBOX"]
+    confirmation.assert_called_once()
+    await site.store.delete_account(address, force=True)
+    assert await site.send(address) == ["550"]
 
 
 async def test_letter_case_does_not_matter(site: MailSite) -> None:
