@@ -130,10 +130,10 @@ BENCHMARKS := bulk cold compare failover growth imap imap-first-syncs imap-growt
 $(BENCHMARKS):
 	@$(MAKE) bench NAME=$@
 
-# Fail if a layer costs 1.5 times its recorded value, relative to a reference workload.
+# Fail if a frequent operation needs a tenth more calls or log entries than its budget.
 .PHONY: bench-check
 bench-check: $(VENV)
-	@$(BIN)/python -m bench micro --check
+	@$(PYTEST) -m slow tests/unit/project/test_budgets.py
 
 # Install the systems that the benchmarks compare mailraft with, as root. Debian starts their
 # services; the benchmarks start their own instances and do not need those.

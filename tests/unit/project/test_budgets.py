@@ -1,0 +1,206 @@
+"""Counts the work of the most frequent operations, so that their cost cannot creep.
+
+A node, a router and a gateway run in the test's process. Their periodic tasks are paused, and
+whatever else depends on time can only add to a count. The lowest of several rounds is therefore the
+cost of the operation, however busy the machine is.
+"""
+
+import asyncio
+import smtplib
+import sys
+from collections import Counter
+from contextlib import asynccontextmanager
+from pathlib import Path
+from typing import NamedTuple
+from unittest.mock import patch
+
+import pytest
+
+from api_site import run_api_site
+from imap_client import ImapTestClient
+from mailraft.client.ids import request_ids
+from mailraft.gateway.outgoing.smtp import SmtpRelay
+from mailraft.gateway.queue.attempt import EntryProcessor
+from mailraft.passwords.hashes import hash_password
+from mailraft.v1 import (
+    blob_pb2,
+    blob_pb2_grpc,
+    delivery_pb2,
+    message_service_pb2_grpc,
+    submission_pb2,
+    submission_pb2_grpc,
+)
+from mailraft.wire.server.admission import MethodAdmission
+from scripted_relay import run_relay
+
+
+class Cost(NamedTuple):
+    """The work of one operation in all servers. A coroutine counts each time that it resumes."""
+
+    python_calls: int
+    rpcs: int
+    log_entries: int
+
+
+# Raise a budget only for work that the operation needs, and say why in the commit.
+BUDGETS = {
+    "read": Cost(475, 2, 0),
+    "deliver": Cost(1_200, 2, 1),
+    "deliver_over_lmtp": Cost(1_830, 2, 1),
+    "store_flag": Cost(1_380, 1, 1),
+    "send": Cost(7_000, 8, 3),
+}
+GROWTH_MAX = 1.1
+# A budget that is far too high would let the cost creep back.
+SAVING_MAX = 0.8
+ROUNDS = 25
+# A shorter timer belongs to an operation, such as one that collects a batch.
+PERIOD_MIN_S = 0.045
+PERIOD_MAX_S = 1.1
+
+ACCOUNT = "alice@example.org"
+MAIL = (
+    b"From: alice@example.org\r\nTo: bob@example.net\r\nSubject: Budget\r\n\r\n" + b"Text\r\n" * 600
+)
+_PRODUCT = Path(sys.modules[MethodAdmission.__module__].__file__).parents[2]
+_PACKAGES = tuple(
+    f"{each.parent}/" for each in _PRODUCT.glob("*/__init__.py") if each.parent.name != "tests"
+)
+# From Python 3.12 on, comprehensions have no frames of their own.
+_INLINED = frozenset({"<listcomp>", "<dictcomp>", "<setcomp>"})
+
+
+class Operations:
+    """The operations, as a service with plain stubs, an MTA and a mail client make them."""
+
+    def __init__(self, site, lmtp, imap, message_id):
+        channel = site.open_channel(via="router")
+        self._blobs = blob_pb2_grpc.BlobServiceStub(channel)
+        self._messages = message_service_pb2_grpc.MessageServiceStub(channel)
+        self._submissions = submission_pb2_grpc.SubmissionServiceStub(channel)
+        self._lmtp = lmtp
+        self._imap = imap
+        self._message_id = message_id
+        self._sign = "-"
+
+    async def count_log_entries(self):
+        request = blob_pb2.GetBlobRequest(account_id=ACCOUNT, message_id=self._message_id)
+        return (await self._blobs.GetBlob(request)).served.index
+
+    async def read(self):
+        request = blob_pb2.GetBlobRequest(account_id=ACCOUNT, message_id=self._message_id)
+        assert (await self._blobs.GetBlob(request)).content.raw == MAIL
+
+    async def deliver(self):
+        request = delivery_pb2.DeliverMessagesRequest()
+        delivery = request.deliveries.add(request_id=request_ids.next())
+        delivery.content.raw = MAIL
+        delivery.recipients.add(account_id=ACCOUNT)
+        response = await self._messages.DeliverMessages(request)
+        assert response.results[0].recipients[0].message_id
+
+    async def deliver_over_lmtp(self):
+        assert not await asyncio.to_thread(self._lmtp.sendmail, "bob@example.net", ACCOUNT, MAIL)
+
+    async def store_flag(self):
+        self._sign = "+" if self._sign == "-" else "-"
+        await self._imap.ok(f"STORE 1 {self._sign}FLAGS (\\Seen)")
+
+    async def send(self):
+        statuses = asyncio.Queue()
+        process = EntryProcessor.process
+
+        async def record(*arguments):
+            outcome = await process(*arguments)
+            if outcome is not None:
+                statuses.put_nowait(outcome.status)
+            return outcome
+
+        request = submission_pb2.SendMessageRequest(account_id=ACCOUNT, raw=MAIL)
+        request.request_id = request_ids.next()
+        with patch.object(EntryProcessor, "process", record):
+            await self._submissions.SendMessage(request)
+            assert await statuses.get() == "done"
+
+
+@asynccontextmanager
+async def pause_periodic_tasks():
+    """Postpone long timers, and wait until the frequent tasks have set their next one."""
+    loop = asyncio.get_running_loop()
+    call_at = loop.call_at
+
+    def postpone(when_s, *arguments, **options):
+        is_long = when_s - loop.time() >= PERIOD_MIN_S
+        return call_at(when_s + 3_600 if is_long else when_s, *arguments, **options)
+
+    is_paused = asyncio.Event()
+    loop.call_later(PERIOD_MAX_S, is_paused.set)
+    with patch.object(loop, "call_at", postpone):
+        await is_paused.wait()
+        yield
+
+
+@asynccontextmanager
+async def prepare(directory, name):
+    """Yield the operations. Only STORE has an IMAP session, which would add to the other costs."""
+    async with run_relay() as relay, run_api_site(directory, gateways=0) as site:
+        await site.start_gateway(
+            domains=["example.org"],
+            smtp_relay=SmtpRelay(relay.address),
+            lmtp="127.0.0.1:0",
+            imap="127.0.0.1:0",
+            plain_login=True,
+        )
+        mail = site.connect()
+        await mail.create_account(ACCOUNT)
+        receipt = await mail.deliver(MAIL, to=[ACCOUNT])
+        lmtp = await asyncio.to_thread(smtplib.LMTP, site.addresses["lmtp"], None, "localhost")
+        imap = ImapTestClient(*await asyncio.open_connection(*site.addresses["imap"].split(":")))
+        try:
+            if name == "store_flag":
+                await mail.set_password(ACCOUNT, hash_password("secret"))
+                await imap.read_line()
+                await imap.ok(f"LOGIN {ACCOUNT} secret")
+                await imap.ok("SELECT INBOX")
+            operations = Operations(site, lmtp, imap, receipt.recipients[0].message_id)
+            async with pause_periodic_tasks():
+                yield operations
+        finally:
+            lmtp.close()
+            imap.writer.close()
+
+
+async def measure_round(operations, name):
+    """Return the cost of one operation."""
+    calls = Counter()
+
+    def count(frame, event, _argument):
+        if event == "call":
+            calls[frame.f_code] += 1
+
+    entries_before = await operations.count_log_entries()
+    sys.setprofile(count)
+    try:
+        await getattr(operations, name)()
+    finally:
+        sys.setprofile(None)
+    python_calls = sum(
+        number
+        for code, number in calls.items()
+        if code.co_filename.startswith(_PACKAGES) and code.co_name not in _INLINED
+    )
+    entries = await operations.count_log_entries() - entries_before
+    return Cost(python_calls, calls[MethodAdmission.open.__code__], entries)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", BUDGETS)
+async def test_an_operation_keeps_to_its_budget(name, tmp_path):
+    """Neither the Python calls, the RPCs nor the log entries have grown by a tenth."""
+    async with prepare(tmp_path, name) as operations:
+        await measure_round(operations, name)  # This round fills the caches.
+        rounds = [await measure_round(operations, name) for _ in range(ROUNDS)]
+    lowest = Cost(*map(min, zip(*rounds, strict=True)))
+    print(name, lowest, sorted(rounds))
+    for cost, budget in zip(lowest, BUDGETS[name], strict=True):
+        assert SAVING_MAX * budget <= cost <= GROWTH_MAX * budget, f"{name} now costs {lowest}"
