@@ -162,6 +162,9 @@ def _merge_into(actions: dict[Hashable, Action], key: Hashable, action: Action) 
     if earlier is not action and isinstance(earlier, Store) and isinstance(action, Store):
         # The last flags win (RFC 5232 section 3).
         actions[key] = replace(earlier, flags=action.flags, create=earlier.create or action.create)
+    if earlier is not action and isinstance(earlier, Redirect) and isinstance(action, Redirect):
+        repeated_by = earlier.repeated_by | action.repeated_by | {action.script_index}
+        actions[key] = replace(earlier, repeated_by=repeated_by)
 
 
 def _conflicts_with_reject(action: Action) -> bool:

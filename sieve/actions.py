@@ -39,6 +39,8 @@ class Redirect:
     address: str
     header: bytes | None = None
     script_index: int = field(default=0, compare=False)
+    # These scripts have asked for the same address later.
+    repeated_by: frozenset[int] = field(default=frozenset(), compare=False)
 
 
 @dataclass(frozen=True, slots=True)

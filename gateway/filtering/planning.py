@@ -306,16 +306,17 @@ class Planner:
             self._needs_copy = True
             return
         if record.add(mail.recipient):
-            self._add_outgoing(mail, action.script_index)
+            self._add_outgoing(mail, action.script_index, *action.repeated_by)
         else:
             cause = "the message has already been redirected to this address"
             self.plan.actions.append(ActionRecord("redirect_suppressed", cause))
             # Two users who receive a message and redirect it to each other would both drop it.
             self._needs_copy = True
 
-    def _add_outgoing(self, mail: OutgoingMail, script_index: int) -> None:
+    def _add_outgoing(self, mail: OutgoingMail, *script_indexes: int) -> None:
         self._outgoing.append(mail)
-        if self._evaluation.is_users_script(script_index):
+        # A user at the limit must not be able to withdraw a copy that a global script also wants.
+        if all(map(self._evaluation.is_users_script, script_indexes)):
             self._users_mail.append(mail)
 
     async def _apply_sending_limit(self) -> None:

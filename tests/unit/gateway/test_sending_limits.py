@@ -49,6 +49,7 @@ if header :is "subject" "archived" {{ redirect :copy "{ARCHIVE}"; }}
 if header :is "subject" "answered" {{ vacation "Thank you."; }}
 if header :is "subject" "rejected" {{ reject "No."; }}
 if header :is "subject" "included" {{ include :personal "extra"; notify "mailto:{ARCHIVE}"; }}
+if header :is "subject" "repeated" {{ include :personal "archive"; redirect :copy "{ARCHIVE}"; }}
 """
 _instances = itertools.count()
 
@@ -270,7 +271,8 @@ async def test_a_rejected_message_is_not_kept_for_its_notification(site: LimitSi
 
 @on_module_loop
 @pytest.mark.parametrize(
-    ("subject", "recipient"), [("answered", SENDER), ("rejected", SENDER), ("included", ARCHIVE)]
+    ("subject", "recipient"),
+    [("answered", SENDER), ("rejected", SENDER), ("included", ARCHIVE), ("repeated", ARCHIVE)],
 )
 async def test_global_automatic_mail_is_not_limited(
     site: LimitSite, subject: str, recipient: str
@@ -278,6 +280,7 @@ async def test_global_automatic_mail_is_not_limited(
     """The exemption does not extend to a personal script that a global one includes."""
     user = await site.create_user(0, "keep;")
     await user.save(f"{REQUIRE} {NOTIFY} {REDIRECT}", "extra")
+    await user.save(f'redirect "{ARCHIVE}";', "archive")
     await site.deliver(make_message(user.address, subject=subject), user)
     assert await site.receive_all(user) == [recipient]
 
