@@ -27,7 +27,8 @@ _BAD_ADDRESS: Final = re.compile(
     r"(?:user|recipient|mailbox|host) unknown|(?:unknown|invalid) (?:user|recipient|mailbox)"
     r"|no such (?:user|recipient|mailbox|address)|unroute?able address"
     r"|(?:user|recipient|mailbox|account|address) (?:does not exist|doesn't exist|not found)"
-    r"|host or domain name not found"
+    r"|host or domain name not found|5\.4\.4 invalid domain|does not accept mail \(nullmx\)"
+    r"|mailbox (?:is )?disabled|user doesn't have an? \S+ account"
 )
 # Postfix refuses a sender in its reply to RCPT, and Gmail uses 5.2.1 for a rate limit.
 _OTHER_CAUSE: Final = re.compile(

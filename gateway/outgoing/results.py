@@ -34,11 +34,13 @@ class AttemptResults:
         success: RecipientState = RecipientState.RELAYED,
     ) -> None:
         """Note the final SMTP reply for some recipients."""
-        failure = RecipientState.FAILED if reply.is_permanent else RecipientState.DEFERRED
         self.replies.update(dict.fromkeys(addresses, reply))
-        self.add(
-            addresses, success if reply.is_positive else failure, reply.status_code, str(reply)
-        )
+        if reply.is_permanent:
+            status_code = select_status_code(reply.status_code, reply.text)
+            self.add(addresses, RecipientState.FAILED, status_code, str(reply))
+        else:
+            state = success if reply.is_positive else RecipientState.DEFERRED
+            self.add(addresses, state, reply.status_code, str(reply))
 
     def add_refusal(self, address: str, reply: SmtpReply) -> None:
         """Note a refusal that concerns one recipient, as opposed to the sender or the message."""

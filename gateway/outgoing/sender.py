@@ -70,7 +70,7 @@ class RelaySender:
         """
         await message.inspect()
         while True:
-            async with self.throttle.hold():
+            async with self.throttle.hold(message.check):
                 await self._run_transaction(message, envelope, status)
             remaining = [each for each in envelope.recipients if each not in status.results]
             if not remaining:
@@ -113,10 +113,14 @@ class RelaySender:
     ) -> tuple[SmtpSession, SmtpReply]:
         """Start a transaction, and return its session with the reply to MAIL."""
         if session := self._idle.take():
-            # The relay may have ended the session, or may allow it no further mail. It has received
-            # nothing of this message, so a new session can neither lose nor duplicate it.
+            # The relay may have ended the session, or may allow it no further mail, and does not
+            # always say so with 421. It has received nothing of this message, so a new session can
+            # neither lose nor duplicate it.
             with suppress(SessionLostError, RelayBusyError):
-                return session, await _send_mail_command(session, message, envelope)
+                reply = await _send_mail_command(session, message, envelope)
+                if reply.is_positive:
+                    return session, reply
+                session.close()
         session = await self.relay.open(self._hostname)
         return session, await _send_mail_command(session, message, envelope)
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from typing import Final
 
@@ -37,13 +37,17 @@ class RelayThrottle:
         self._has_ended = asyncio.Event()
 
     @asynccontextmanager
-    async def hold(self) -> AsyncIterator[None]:
-        """Wait until a transaction may start, and learn from the way in which it ends."""
+    async def hold(self, before_start: Callable[[], None] = lambda: None) -> AsyncIterator[None]:
+        """Wait until a transaction may start, and learn from the way in which it ends.
+
+        `before_start` can raise an exception after the wait, which leaves the turn to other mail.
+        """
         try:
             async with asyncio.timeout(WAIT_MAX_S), self._turn:
                 await self._wait()
         except TimeoutError:
             raise TemporaryError("the relay is busy with other mail") from None
+        before_start()
         self._last_start_s = time.monotonic()
         self._active += 1
         slowdowns = self._slowdowns

@@ -96,8 +96,10 @@ async def test_refusals_fail_only_whom_they_concern(site: ReleaseSite) -> None:
     site.relay.extensions = ()
     for replies, expected in (
         ({}, RELAYED),
-        ({"MAIL": ["552 5.3.4 too large"]}, "FAILED 5.3.4"),
+        ({"MAIL": ["552 5.3.4 too large"] * 2}, "FAILED 5.3.4"),  # A new session is tried too.
         ({".": ["554 5.7.1 spam"]}, "FAILED 5.7.1"),
+        ({"RCPT": ["552 Mailbox full"]}, "FAILED 5.2.2"),
+        ({".": ["550 User is over quota"]}, "FAILED 5.2.2"),
     ):
         site.relay.replies = replies
         sent = await site.send(CAROL, "jö@example.com")

@@ -75,6 +75,19 @@ async def test_session_that_the_relay_has_ended_is_replaced(site: ReleaseSite) -
     assert len(site.relay.messages) == len(set(site.relay.messages)) == 4
 
 
+@pytest.mark.parametrize("reply", ["451 timeout", "554 5.7.0 too many messages in this session"])
+async def test_refusal_in_a_reused_session_is_not_final(site: ReleaseSite, reply: str) -> None:
+    """Only a new session shows whether a refusal of MAIL concerns the message."""
+    await site.start_gateway()
+    await send_one(site)
+    site.relay.replies = {"MAIL": [reply]}
+    assert await send_one(site) == RELAYED
+    await wait_until(lambda: site.list_commands("QUIT"))
+    site.relay.replies = {"MAIL": [reply, "553 5.7.1 sender rejected"]}
+    assert await send_one(site) == "FAILED 5.7.1"
+    assert (len(site.relay.connections), len(site.relay.messages)) == (3, 2)
+
+
 async def test_lost_reply_in_a_reused_session_is_not_repeated_at_once(site: ReleaseSite) -> None:
     """Once the relay may have the message, only the queue retries it, and reports the risk."""
     await site.start_gateway()

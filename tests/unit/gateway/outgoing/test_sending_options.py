@@ -16,7 +16,7 @@ from mailraft.accounts.renaming.account import rename_account
 from mailraft.accounts.submissions import acceptance
 from mailraft.client import errors
 from mailraft.client.ids import request_ids
-from mailraft.gateway.outgoing import transmission
+from mailraft.gateway.outgoing import throttle, transmission
 from mailraft.gateway.queue import claim
 from mailraft.gateway.sessions import service as sessions
 from mailraft.router.server import gateway_directory
@@ -89,6 +89,21 @@ async def test_mail_expires_during_a_slow_transaction(
     site.relay.gates["DATA"].set()
     await site.wait_for_queue()
     assert (await site.read_status(sent), site.relay.messages) == ([EXPIRED], [])
+
+
+async def test_mail_expires_while_it_waits_for_the_relay(
+    site: ReleaseSite, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The gateway starts no transaction, which it would have to abort with its connection."""
+
+    async def wait_too_long(_: throttle.RelayThrottle) -> None:
+        later_s = transmission.time.monotonic() + 601
+        monkeypatch.setattr(transmission, "time", SimpleNamespace(monotonic=lambda: later_s))
+
+    monkeypatch.setattr(throttle.RelayThrottle, "_wait", wait_too_long)
+    sent = await site.send(CAROL, expire_at=compute_time(minutes=10))
+    await site.wait_for_queue()
+    assert (await site.read_status(sent), site.relay.commands) == ([EXPIRED], [])
 
 
 async def test_deferred_recipients_can_be_cancelled(site: ReleaseSite) -> None:
