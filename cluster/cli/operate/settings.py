@@ -247,7 +247,7 @@ SETTINGS = (
     ),
     ClusterSetting(
         "send_limits_all_mail",
-        "whether sending limits apply to SMTP and Sieve",
+        "whether sending limits bind SMTP and Sieve",
         _format_flag,
         _parse_flag,
     ),
