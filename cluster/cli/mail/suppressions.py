@@ -44,7 +44,7 @@ async def suppressions(
     While the list is on, it gains the addresses that do not exist or have complained. The command
     needs a running gateway.
 
-    Example: mailraft account suppressions news@example.org --enable --remove zoe@example.net
+    Example: mailraft account suppressions news@example.org --enable
     """
     from mailraft.accounts.submissions.suppression_calls import plan_update
 
