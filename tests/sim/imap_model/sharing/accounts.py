@@ -14,6 +14,7 @@ from tests.sim.imap_model.sharing.world import (
 )
 
 from imap_gateway import PASSWORD
+from mailraft.client import Consistency
 
 CHEAP_HASH = bcrypt.hashpw(PASSWORD.encode(), bcrypt.gensalt(4)).decode()
 _RENAMED_PREFIX = "new-"
@@ -22,7 +23,8 @@ _RENAMED_PREFIX = "new-"
 async def add_messages(world: World, folder: Folder, subjects: list[str]) -> list[int]:
     """Append messages through the API, and return their UIDs."""
     mail, owner = world.site.mail, folder.owner.name
-    mailbox = await mail.find_mailbox(owner, folder.path)
+    # A gateway may just have created the mailbox, which this client's session does not cover.
+    mailbox = await mail.find_mailbox(owner, folder.path, consistency=Consistency.LINEARIZABLE)
     for start in range(0, len(subjects), 200):
         await mail.append(owner, [*map(build_message, subjects[start : start + 200])], mailbox.id)
     return [folder.mailbox.add(Message(each, Flags())) for each in subjects]
