@@ -171,8 +171,8 @@ _TABLE = (
             *("kill-leader", "freeze-node", "kill-router", "freeze-leader"),
             *("kill-node", "freeze-router", "kill-node", "freeze-node"),
         ),
-        # Some reads name the first replicas, which a rebalance moves. The model has no full disk.
-        possible_faults=_exclude(CLUSTER_FAULTS, "add-node", "full-disk"),
+        # The model has no full disk.
+        possible_faults=_exclude(CLUSTER_FAULTS, "full-disk"),
     ),
     Workload(
         "read-your-writes",

@@ -31,6 +31,7 @@ import mailbox_driver as d
 from mail_model import MailModel, ModelAccount
 from mailraft.client import LevelNotMetError, MailraftError, errors
 from mailraft.client.ids import request_ids
+from mailraft.node.common.interfaces import replica_id
 from mailraft.v1 import mailbox_pb2
 from mailraft.wire import tokens
 
@@ -41,6 +42,7 @@ TEMPORARY_ERRORS = (
     errors.OverloadedError,
     errors.RateLimitedError,
 )
+NODES = (1, 2, 3)
 WRITER = "writer"
 RETRY_TIMEOUT_S = 120.0  # A call that still fails after this long is reported as a violation.
 VALUE_CHARS_MAX = 300  # A transcript truncates each value to this many characters.
@@ -69,6 +71,8 @@ class AccountHistory:
         self.exact = True  # It becomes false once background cleanup may raise MODSEQs.
         self.clearing = False  # The last call deleted a large mailbox.
         self.over = False
+        # The replicas that reads name. A split or a move replaces them.
+        self.replicas = [replica_id(node, 1) for node in NODES]
         self._model = MailModel()
         self._acks: list[tuple[float, int]] = []
         self._writing = False

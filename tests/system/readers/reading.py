@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from contextlib import suppress
 from random import Random
 from typing import Any, NamedTuple
 
@@ -21,11 +22,10 @@ from tests.system.readers.versions import (
 )
 
 from mailraft.client import Consistency, MailraftError, errors
-from mailraft.node.common.interfaces import replica_id
 from mailraft.v1 import account_pb2, common_pb2
 from mailraft.wire import tokens
 
-NODES = (1, 2, 3)
+MAP_DELAY_MAX_S = 60.0
 PINNED_DEADLINE_S = 3.0
 REST_S = 0.1
 
@@ -55,8 +55,8 @@ class CheckedReader:
         if drawn < 0.6:
             return {}
         if drawn < 0.7:
-            node = self.rng.choice(NODES)
-            return {"replica": replica_id(node, 1), "deadline_s": PINNED_DEADLINE_S}
+            replica = self.rng.choice(self.history.replicas)
+            return {"replica": replica, "deadline_s": PINNED_DEADLINE_S}
         if drawn < 0.8:
             return {"consistency": Consistency.LINEARIZABLE}
         if drawn < 0.87:
@@ -108,6 +108,9 @@ class CheckedReader:
             return await client.call(method, history.account, *arguments, **options)
         except TEMPORARY_ERRORS as error:
             history.report.temporary_errors[type(error).__name__] += 1
+        except errors.ReplicaNotFoundError as error:
+            is_gone = await self._wait_until_replaced(options["replica"])
+            self.check("ReplicaNotFoundError is justified", is_gone, repr(error))
         except MailraftError as error:
             client_call = ClientCall(method, arguments, options)
             history.steps.note(client.name, f"{client_call}: {error!r}")
@@ -117,6 +120,22 @@ class CheckedReader:
                 named = min(named, history.point(arguments[0]))
             await self._check_rejection(client_call, error, (least, reason), named, exists)
         return None
+
+    async def _wait_until_replaced(self, replica: int) -> bool:
+        """Return whether the account's shard lacks the replica, and record those that it has.
+
+        The nodes apply a split or a move before the cluster map shows it.
+        """
+        until_s = now_s() + MAP_DELAY_MAX_S
+        while now_s() < until_s:
+            with suppress(*TEMPORARY_ERRORS):
+                location = await self.client.call("locate", self.history.account)
+                replicas = [each.replica_id for each in location.shard.replicas]
+                if replica not in replicas:
+                    self.history.replicas = replicas
+                    return True
+            await asyncio.sleep(REST_S)
+        return False
 
     def _minimum_state(
         self,

@@ -21,14 +21,13 @@ from tests.system.readers.followers import (
     AccountWatcher,
     MailboxFollower,
 )
-from tests.system.readers.reading import NODES, PINNED_DEADLINE_S, CheckedReader
+from tests.system.readers.reading import PINNED_DEADLINE_S, CheckedReader
 from tests.system.readers.report import ReaderReport
 
 import mailbox_driver as d
 from mail_model import INBOX
 from mailraft.client import AsyncClient, Session
 from mailraft.cluster.local.cluster import LocalCluster
-from mailraft.node.common.interfaces import replica_id
 
 CALLS = (20, 80)
 LARGE_CALLS = (6, 20)  # This many calls precede and follow the deletion of a large mailbox.
@@ -211,10 +210,8 @@ class AccountWorkload:
         ) as mail:
             reader = CheckedReader(history, TrackedClient("successor", mail, known), history.rng)
 
-            async def read_at(node: int) -> None:
-                options = {"replica": replica_id(node, 1), "deadline_s": PINNED_DEADLINE_S}
-                await reader.read(
-                    "list_messages", exists=lambda _: True, page_size=1, **(options if node else {})
-                )
+            async def read_at(replica: int) -> None:
+                options = {"replica": replica, "deadline_s": PINNED_DEADLINE_S} if replica else {}
+                await reader.read("list_messages", exists=lambda _: True, page_size=1, **options)
 
-            await asyncio.gather(*map(read_at, (0, *NODES)))
+            await asyncio.gather(*map(read_at, (0, *history.replicas)))
