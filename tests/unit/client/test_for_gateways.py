@@ -197,6 +197,20 @@ def test_the_end_of_an_old_subscription_does_not_end_the_new_one() -> None:
     ]
 
 
+def test_a_new_stream_awaits_no_confirmation_from_the_old_one() -> None:
+    """An account that was removed while the stream was broken can be watched again."""
+    accounts = WatchList()
+    progress = AccountWatchProgress(accounts, [])
+    accounts.add("alice")
+    progress.build_initial_requests()
+    accounts.remove("alice")
+    assert progress.build_initial_requests() == []
+    accounts.add("alice")
+    progress.poll_requests()
+    subscribed = change_pb2.WatchResponse(account_id="alice", change={"subscribed": True})
+    assert progress.process(subscribed)
+
+
 @pytest.mark.slow
 async def test_a_verified_password_is_cached_while_it_is_set(
     mail: AsyncClient, monkeypatch: pytest.MonkeyPatch

@@ -196,6 +196,20 @@ async def test_cached_flags_follow_every_change(
         assert rows == [row for row in await list_rows(mail, mailbox) if low <= row[0] <= high]
 
 
+async def test_cached_flags_are_dropped_after_too_many_changes(
+    mail: AsyncClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A listing is current even if the changes since the last one do not fit in one page."""
+    monkeypatch.setattr(flag_cache, "MESSAGES_MIN", 1)
+    monkeypatch.setattr(flag_cache, "CHANGES_MAX", 2)
+    await mail.append("alice", [MAIL] * 6)
+    inbox = await mail.get_mailbox("alice", "INBOX")
+    await read_pages(mail, inbox, [ALL])
+    for uid in range(1, 6):
+        await mail.modify_keywords("alice", select(inbox, uid, uid), add=["$seen"])
+    assert await read_pages(mail, inbox, [ALL]) == [await list_rows(mail, inbox)]
+
+
 async def test_cached_flags_belong_to_one_incarnation(
     mail: AsyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:

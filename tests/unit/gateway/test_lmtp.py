@@ -238,6 +238,14 @@ async def test_protocol_errors_get_an_error_reply(port: int, commands: bytes, co
     assert (await send_pipelined(port, commands))[-1].startswith(code)
 
 
+async def test_a_delivery_resets_the_count_of_errors(port: int) -> None:
+    """Occasional errors do not end a connection that an MTA keeps open for many deliveries."""
+    mistakes = b"HOLA\r\n" * (server.BAD_COMMANDS_MAX - 1)
+    delivery = b"MAIL FROM:<>\r\nRCPT TO:<alice>\r\nDATA\r\nSubject: a\r\n\r\n.\r\n"
+    replies = await send_pipelined(port, b"LHLO me\r\n", mistakes, delivery, mistakes, b"NOOP\r\n")
+    assert replies[-1].startswith(b"250")
+
+
 @pytest.mark.slow
 async def test_a_retry_after_the_mailbox_was_created_is_stored_once(
     mail: AsyncClient, port: int

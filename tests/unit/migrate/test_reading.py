@@ -132,6 +132,26 @@ def test_text_that_looks_like_a_separator(tmp_path: Path) -> None:
     assert read_text(read_source(path).only()) == make_message("one", text=text)
 
 
+@pytest.mark.parametrize(
+    ("dialect", "expected"),
+    [
+        (MboxDialect.MBOXO, "From me\n>>From you\n"),
+        (MboxDialect.MBOXCL, "From me\n>>From you\n"),
+        (MboxDialect.MBOXRD, "From me\n>From you\n"),
+        (MboxDialect.MBOXCL2, ">From me\n>>From you\n"),
+    ],
+)
+def test_a_named_dialect_decides_the_unquoting(
+    tmp_path: Path, dialect: MboxDialect, expected: str
+) -> None:
+    """Only the quoting that the dialect adds is removed."""
+    text = ">From me\n>>From you\n"
+    message = make_message("one", f"Content-Length: {len(text)}\n", text)
+    source = FileSource(write(tmp_path / "in.mbox", make_mbox(message)), MAX, dialect)
+    [found] = [each for each in source if isinstance(each, SourceMessage)]
+    assert read_text(found) == message.replace(text, expected)
+
+
 def test_dialects(tmp_path: Path) -> None:
     """Quoting is removed (mboxo, mboxrd) unless a correct Content-Length indicates mboxcl2."""
     quoted = make_mbox(make_message("one", text=">From me\n>>From you\n"))

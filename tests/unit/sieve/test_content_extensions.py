@@ -119,6 +119,7 @@ def evaluate(test, raw=MAIL, **context):
         ('date :index 2 "received" "minute" "29"', True),
         ('date "received" "minute" "29"', False),
         ('date :count "eq" "absent" "year" "0"', True),
+        ('date :zone "-0330" "received" "time" "20:00:00"', True),
         ('date :zone "+9959" "date" "zone" "+9959"', True),
         ('date :matches "date" "fortnight" "*"', False),
     ],

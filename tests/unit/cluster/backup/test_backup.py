@@ -283,6 +283,18 @@ def test_prune_keeps_what_a_kept_backup_needs(
     assert prune(store, CLUSTER, 1).freed_bytes == 0
 
 
+def test_prune_keeps_the_chunks_of_another_cluster(
+    shard: BackedUpShard, store: DirectoryStore
+) -> None:
+    """Clusters that use one store share its chunks."""
+    fill_store(shard, store)
+    foreign = replace(list_backups(store, CLUSTER)[0], cluster_id="cluster-b")
+    store.put(foreign.name, foreign.encode())
+    assert prune(store, CLUSTER, 1).backups == ("b-1",)
+    remaining = dict(store.list("chunks/"))
+    assert {each.name for each in foreign.chunks()} <= remaining.keys()
+
+
 def test_prune_removes_nothing_if_a_manifest_is_damaged(
     shard: BackedUpShard, store: DirectoryStore, tmp_path: Path
 ) -> None:

@@ -202,3 +202,13 @@ async def test_an_unrelated_name_ends_the_expiry_of_the_trash(
     assert result["oldState"] is not None
     stored = await site.api.connect().get_mailbox(owner.name, trash_id)
     assert stored.retention.ignore_default == is_exempt
+
+
+async def test_a_move_ends_the_expiry_of_the_trash(site, user):
+    """A new parent changes the path as a new name does."""
+    trash_id = user.mailboxes["trash"]
+    update = {trash_id: {"parentId": user.mailboxes["archive"]}}
+    result = await user.call("Mailbox/set", update=update)
+    assert result["updated"] == {trash_id: None}
+    stored = await site.api.connect().get_mailbox(user.name, trash_id)
+    assert stored.retention.ignore_default
