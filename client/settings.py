@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -45,8 +45,8 @@ class ClientSettings:
     ) -> ClientSettings:
         """Validate the constructor arguments of a client and return them as settings.
 
-        Raises ValueError for an invalid value, and TypeError for an unknown key in `reads` or
-        `writes`.
+        Raises ValueError for an invalid value, and TypeError unless `reads` and `writes` are
+        mappings with known keys.
         """
         targets = (target,) if isinstance(target, str) else tuple(target)
         if not targets:
@@ -55,6 +55,10 @@ class ClientSettings:
             raise ValueError("exactly one of certs and insecure=True is required")
         if deadline_s <= 0:
             raise ValueError("deadline_s must be above 0")
+        if reads and not isinstance(reads, Mapping):
+            raise TypeError('reads must be a mapping, such as {"consistency": Consistency.LEASE}')
+        if writes and not isinstance(writes, Mapping):
+            raise TypeError('writes must be a mapping, such as {"ack": Ack.ALL}')
         reject_unknown_keywords(reads or (), ReadLevel.__annotations__, "reads")
         reject_unknown_keywords(writes or (), WriteLevel.__annotations__, "writes")
         identity = Insecure() if certs is None else Credentials(Path(certs), name)

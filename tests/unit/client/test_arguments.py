@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from mailraft.client import AsyncClient, Client, MailboxRole, Recipient, errors
+from mailraft.client import Ack, AsyncClient, Client, Consistency, MailboxRole, Recipient, errors
 from mailraft.client.failures import to_call_error
 from mailraft.v1 import mailbox_pb2, message_service_pb2
 
@@ -68,6 +68,14 @@ def test_the_default_levels_of_a_client_are_validated(kind: type) -> None:
         kind("127.0.0.1:1", insecure=True, reads={"consistancy": 1})
     with pytest.raises(TypeError, match=r"writes got .*'akc': did you mean 'ack'"):
         kind("127.0.0.1:1", insecure=True, writes={"akc": 1})
+
+
+@pytest.mark.parametrize("kind", CLIENT_CLASSES)
+@pytest.mark.parametrize(("name", "level"), [("reads", Consistency.LEASE), ("writes", Ack.ALL)])
+def test_a_bare_level_is_rejected_with_an_example(kind: type, name: str, level: int) -> None:
+    """The message shows the mapping that the argument needs."""
+    with pytest.raises(TypeError, match=f"{name} must be a mapping, such as"):
+        kind("127.0.0.1:1", insecure=True, **{name: level})
 
 
 def test_validated_methods_remain_coroutine_functions() -> None:
