@@ -300,6 +300,9 @@ class FakeRaftHost:
     def remove_group(self, group: GroupId) -> None:
         self._running_groups.discard(group)
 
+    def forget_group(self, group: GroupId) -> None:
+        self.remove_group(group)
+
     def status(self, group: GroupId) -> GroupStatus | None:
         if group not in self._running_groups:
             return None

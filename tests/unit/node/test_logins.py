@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import threading
 from collections.abc import AsyncIterator
 from pathlib import Path
 from types import SimpleNamespace
@@ -150,8 +151,17 @@ async def test_guesses_for_one_account_do_not_delay_another(
     monkeypatch.setattr(logins, "CHECKS_WAITING_MAX", 10)
     handler = logins.PasswordCheckHandler()
     checked: list[str] = []
-    checks = (handler._compute(each, checked.append, each) for each in ["alice"] * 20 + ["bob"])
-    await asyncio.gather(*checks, return_exceptions=True)
+    all_arrived = threading.Event()
+
+    def check(account: str) -> None:
+        all_arrived.wait(timeout=60)
+        checked.append(account)
+
+    checks = (handler._compute(each, check, each) for each in ["alice"] * 20 + ["bob"])
+    results = asyncio.gather(*checks, return_exceptions=True)
+    await asyncio.sleep(0)
+    all_arrived.set()
+    await results
     assert checked == ["alice", "alice", "bob", "alice", "alice", "alice"]
 
 
@@ -163,8 +173,10 @@ async def test_a_retry_uses_the_result_of_an_expired_check(
     call = SimpleNamespace(node=SimpleNamespace(now_s=lambda: 1.0))
     request = login_pb2.CheckPasswordRequest(account_id="alice", password="right")
     checked: list[str] = []
+    has_expired = threading.Event()
 
     def find_match(_hashes: object, password: str) -> str:
+        has_expired.wait(timeout=60)
         checked.append(password)
         return "phone"
 
@@ -173,6 +185,7 @@ async def test_a_retry_uses_the_result_of_an_expired_check(
     expiring = asyncio.create_task(handler._verify(request, hashes, call))
     await asyncio.sleep(0)
     expiring.cancel()
+    has_expired.set()
     await handler._compute("bob", str)
     assert expiring.cancelled()
     assert await handler._verify(request, hashes, call) == "phone"
