@@ -120,7 +120,8 @@ class ControlPlane:
 
     async def helm(self, *arguments: object, **options) -> str:
         """Run helm against this control plane."""
-        command = (find_program("helm"), *arguments, "--timeout=4m")
+        # Beside the other suites of the release level, a pod can take a minute to start.
+        command = (find_program("helm"), *arguments, "--timeout=15m")
         return await run(*command, env=self._environment, **options)
 
     async def kubectl(self, *arguments: object, **options) -> str:

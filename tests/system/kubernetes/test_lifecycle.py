@@ -30,7 +30,7 @@ from mailraft.wire.credentials import Credentials
 from mailraft.wire.server.access import Role
 from private_network import in_private_network
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(1500)]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(3000)]
 SERVERS = ("node", "router", "gateway", "grpc-gateway")
 # The DNS of the driver has no cache that the nodes would have to wait for.
 SHORT_PAUSE = "--set=node.minReadySeconds=5"
