@@ -22,11 +22,20 @@ class DiskProbe:
         self._started_s = -math.inf
         self.is_running = False
         self.error = ""  # Why the last write failed.
+        self._duration_s: float | None = None
 
     @property
     def running_s(self) -> float:
         """The time that the write in progress has taken so far, or 0 if there is none."""
         return self._now_s() - self._started_s if self.is_running else 0.0
+
+    def take_duration_s(self) -> float | None:
+        """Return the duration of the last successful write, but only once."""
+        if self.is_running:
+            return None
+        duration_s = self._duration_s
+        self._duration_s = None
+        return duration_s
 
     def start_if_due(self) -> None:
         if self._now_s() - self._started_s >= PROBE_INTERVAL_S:
@@ -51,5 +60,6 @@ class DiskProbe:
             self.error = "" if error.errno == errno.ENOSPC else error.strerror or str(error)
         else:
             self.error = ""
+            self._duration_s = self._now_s() - self._started_s
         finally:
             self.is_running = False

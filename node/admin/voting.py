@@ -38,6 +38,8 @@ class VotingMonitor(Collector):
 
     def report(self) -> control_pb2.VotingReport:
         """Return the state that the regular heartbeats and disk writes have shown."""
+        if (duration_s := self._disk.take_duration_s()) is not None:
+            self._runtime.record_disk_probe(duration_s)
         self._disk.start_if_due()
         since_s = now_s() - self._host.idle_heartbeat_s - LINK_GRACE_S
         return self._build_report(since_s, DISK_HUNG_S)

@@ -21,6 +21,7 @@ from mailraft.node.runtime.disk_thread import DiskThread
 # The longest time that flushed writes may remain uncovered by the watermark.
 WATERMARK_S = 0.1
 FLUSHES_KEPT = 16  # The reported flush time is the median of this many flushes.
+IDLE_AFTER_S = 5.0  # After this time without a flush, test writes stand in for flushes.
 
 
 class Flusher:
@@ -55,6 +56,16 @@ class Flusher:
     def median_s(self) -> float:
         """The median duration of recent flushes, which one slow flush out of two cannot raise."""
         return statistics.median_low(self._durations_s or (0.0,))
+
+    def record_probe(self, duration_s: float) -> None:
+        """Count a test write as a flush if the log is idle and the write was faster than usual.
+
+        An idle node would otherwise count as slow, and lead no shard, long after its disk had
+        recovered. A test write also creates a file, so a slow one says little about flushes.
+        """
+        is_idle = self._now() - self.finished_s >= IDLE_AFTER_S
+        if is_idle and duration_s < self.median_s:
+            self._durations_s.append(duration_s)
 
     def watermark_deadline_s(self) -> float:
         """Return the time at which a flush must start only to advance the watermark."""

@@ -291,6 +291,10 @@ class Runtime:
         current_s = self.current_flush_s if is_stuck else 0.0
         return int(max(self._flusher.median_s, current_s) * 1000)
 
+    def record_disk_probe(self, duration_s: float) -> None:
+        """Let the duration of a test write lower `flush_ms`, if the log is idle."""
+        self._flusher.record_probe(duration_s)
+
     async def install(self, arrived: SnapshotArrived) -> bool:
         """Pass a received snapshot to consensus, and return whether it was installed.
 

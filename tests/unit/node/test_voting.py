@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import math
 import os
 import shutil
 import threading
@@ -14,11 +15,12 @@ import pytest
 from mailraft.cluster.ops.nodes import NodePool
 from mailraft.cluster.setup import quorum
 from mailraft.internal.v1.raft_pb2 import ExchangeRequest, HeartbeatAck
-from mailraft.node.admin import readiness, voting
+from mailraft.node.admin import disk_probe, readiness, voting
 from mailraft.node.admin.disk_probe import DiskProbe
 from mailraft.node.consensus.heartbeat import NEVER_S, OutgoingHeartbeats
 from mailraft.node.peers import link
 from mailraft.node.replica import shard
+from mailraft.node.runtime import flusher
 from mailraft.wire.credentials import Insecure
 from three_nodes import ThreeNodes, deliver, run_three_nodes, wait_until
 
@@ -80,6 +82,30 @@ async def test_a_failed_disk_probe(
     await wait_until(lambda: not probe.is_running)
     assert probe.error == error
     assert not os.listdir(tmp_path)  # noqa: PTH208
+
+
+async def test_an_idle_node_notices_that_its_disk_has_recovered(
+    nodes: ThreeNodes, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Without new flushes, the alarm of a slow disk would stay, and the node would never lead."""
+    monkeypatch.setattr(disk_probe, "PROBE_INTERVAL_S", 0.0)
+    monkeypatch.setattr(flusher, "IDLE_AFTER_S", math.inf)
+    runtime = nodes.running[1]._runtime
+    runtime._flusher._durations_s.extend([30.0] * flusher.FLUSHES_KEPT)
+    # A busy log has its own evidence.
+    for _ in range(flusher.FLUSHES_KEPT):
+        runtime.record_disk_probe(0.001)
+    assert runtime.flush_ms == 30_000
+    monkeypatch.setattr(flusher, "IDLE_AFTER_S", 0.0)
+
+    def has_recovered() -> bool:
+        nodes.registries[1].get_sample_value("mailraft_replicas_not_voting")
+        return runtime.flush_ms < 30_000
+
+    await wait_until(has_recovered)
+    for _ in range(flusher.FLUSHES_KEPT):
+        runtime.record_disk_probe(60.0)
+    assert runtime.flush_ms < 30_000
 
 
 @pytest.mark.slow
