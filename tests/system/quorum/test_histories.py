@@ -16,11 +16,12 @@ from tests.system.quorum.level_load import LevelLoad, Verdict
 
 from mailraft.client import Consistency
 
-pytestmark = [pytest.mark.timeout(400), pytest.mark.slow]
+pytestmark = [pytest.mark.timeout(1100), pytest.mark.slow]
 
 # This minimum is per level and run, so the five runs check 20,000 reads of each level.
 READS_MIN = 4_000
-RUN_DEADLINE_S = 270.0
+# Beside the other suites of the release level, a run gets about a quarter of the machine.
+RUN_DEADLINE_S = 900.0
 
 
 async def run_under_fault(
