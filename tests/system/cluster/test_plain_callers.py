@@ -168,7 +168,8 @@ async def test_a_large_delivery_is_stored_once(callers: list[PlainCaller], size_
     )
     raw, request_id = make_mail(size_bytes), request_ids.next()
     first = await callers[0].deliver(raw, *to, "nobody", request_id=request_id)
-    assert [each.reason for each in first] == [0, 0, error_pb2.ERROR_REASON_ACCOUNT_NOT_FOUND]
+    reasons = [each.reason for each in first]
+    assert reasons == [0, 0, error_pb2.ERROR_REASON_ACCOUNT_NOT_FOUND], first
     again = await callers[1].deliver(raw, *to, request_id=request_id)
     for account, one, other in zip(to, first, again, strict=False):
         assert (one.message_id, one.state) == (other.message_id, other.state)
