@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Awaitable, Callable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from dataclasses import dataclass
 from random import Random
 from typing import Self
@@ -48,11 +48,17 @@ def expect_receipt(attempt: Attempt, receipt: Receipt) -> None:
 async def deliver_until_acknowledged(client: AsyncClient, raw: bytes, account: str) -> Receipt:
     """Deliver a message, and retry after every error."""
     request_id = request_ids.next()
+    reported = ""
     while True:
-        with suppress(errors.MailraftError):
+        try:
             return await client.deliver(
                 raw, [account], request_id=request_id, deadline_s=RETRY_TIMEOUT_S
             )
+        except errors.MailraftError as error:
+            # A test that ends without progress must show why.
+            if repr(error) != reported:
+                reported = repr(error)
+                print(f"{time.ctime()} the delivery to {account} is retried: {reported}")
 
 
 @dataclass(frozen=True, slots=True)
