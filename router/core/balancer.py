@@ -38,6 +38,9 @@ DEGRADED_S = 2.0
 # After a replica has reported that the majority is down, reads start there for this long, because
 # each of the others may cost a timeout.
 SURVIVOR_PREFERRED_S = 30.0
+# The map is fetched when all calls to a shard have failed for this long. A normal election is
+# shorter, so it is not delayed by a query to the failed leader.
+MAP_DOUBTED_AFTER_S = 2.0
 
 
 class Balancer:
@@ -62,6 +65,7 @@ class Balancer:
         self.stale_routes = 0  # This counts calls that a node rejected because its map is newer.
         self._degraded_until_s: dict[int, float] = {}
         self._survivors: dict[int, tuple[Endpoint, float]] = {}  # Each has its expiry time.
+        self._failing_since_s: dict[int, float] = {}
         self._is_zone_unknown = False
         self._check_zone()
 
@@ -100,6 +104,8 @@ class Balancer:
         `hedge_key` identifies the kind of read for the hedging statistics, or is None.
         """
         record_attempt_latency(destination, self.retries, latency_s)
+        if self._failing_since_s:
+            self._failing_since_s.pop(destination.shard, None)
         if self._survivors and destination.is_default_read:
             self._survivors.pop(destination.shard, None)
         if destination.target is ReplicaTarget.LEADER:
@@ -112,6 +118,18 @@ class Balancer:
         self.table.record_failure(shard, address, error)
         if isinstance(error, AttemptTimeoutError | errors.CommitUnknownError):
             self._degraded_until_s[shard] = self.now() + DEGRADED_S
+
+    def record_failed_round(self, shard: int) -> bool:
+        """Record that all known replicas have failed a call, and return whether to fetch the map.
+
+        The leader may be a replica that the map lacks. Only a successful response would reveal the
+        newer epoch, and a follower that still belongs to the shard reports no stale route.
+        """
+        now_s = self.now()
+        if now_s - self._failing_since_s.setdefault(shard, now_s) < MAP_DOUBTED_AFTER_S:
+            return False
+        del self._failing_since_s[shard]
+        return True
 
     def record_survivor(self, shard: int, endpoint: Endpoint) -> None:
         """Record that a replica is up, but considers the majority of its shard to be down."""

@@ -121,8 +121,10 @@ class RoutedCall:
             if self._error is None or not attempts.tried:
                 raise attempts.make_no_replica_error()
             pause_s = attempts.start_next_round(self._error)
-            if attempts.rounds == 1 and not self._has_response and balancer.table.epoch:
-                # The shard may have other replicas by now, and none of the known ones responds.
+            is_silent = attempts.rounds == 1 and not self._has_response
+            is_doubted = balancer.record_failed_round(self.destination.shard)
+            if (is_silent or is_doubted) and balancer.table.epoch:
+                # The shard may have other replicas by now.
                 return FetchMap(self.end_s - now_s)
             if pause_s:
                 return Backoff(min(pause_s, self.end_s - now_s))

@@ -12,6 +12,7 @@ import pytest
 from tests.system.ledger.traffic import DeliveryLoad, create_retrying_senders
 
 import commands
+from mailraft.client import Client
 from mailraft.cluster.local.cluster import LocalCluster, LocalOptions
 from mailraft.cluster.ops.nodes import NodePool
 from mailraft.cluster.ops.operator import AdminClient
@@ -109,6 +110,26 @@ async def test_nodes_are_replaced_and_the_witness_is_promoted(site: Site) -> Non
     await site.run("check", "blobs")
     site.destroy(1)
     await site.assert_nothing_is_lost()
+
+
+async def test_idle_clients_find_a_leader_that_their_map_lacks(site: Site) -> None:
+    """Only a follower responds at a known address, so no successful call shows the new epoch."""
+    cluster = site.cluster
+    raw = b"Subject: a\r\n\r\n"
+    with Client(cluster.router_address, certs=cluster.certs_folder, deadline_s=30) as blocking:
+        async with cluster.client(deadline_s=30) as client:
+            await client.deliver(raw, ["alice"])
+            await asyncio.to_thread(blocking.deliver, raw, ["alice"])
+            shard = (await client.locate("alice")).shard.id
+            site.destroy(2)
+            await site.wait_for_alarms("under-replicated", "node-silent/2")
+            await cluster.grow()
+            await site.run("node", "remove", "n2", "--force", "--yes")
+            await site.run("shard", "transfer-leader", f"s{shard}", "--to", "n4")
+            receipts = await asyncio.gather(
+                client.deliver(raw, ["alice"]), asyncio.to_thread(blocking.deliver, raw, ["alice"])
+            )
+    assert {each.recipients[0].memberships[0].uid for each in receipts} == {3, 4}
 
 
 async def test_a_forced_recovery_keeps_the_entries_of_the_witness(site: Site) -> None:

@@ -90,6 +90,25 @@ def test_an_election_is_awaited_in_rounds_until_the_deadline() -> None:
         call.record_failure(errors.NoLeaderError())
 
 
+def test_the_map_is_fetched_if_the_known_replicas_keep_refusing() -> None:
+    """This holds across short calls, at a bounded rate, and not during a normal election."""
+    fixture = CallFixture()
+
+    def fail_one_round(after_s: float) -> type:
+        fixture.clock.now_s += after_s
+        call = fixture.make_call(WRITE, seconds=0.5)
+        while isinstance(step := call.next_step(), AttemptPlan):
+            call.record_failure(errors.NoLeaderError())
+        return type(step)
+
+    steps = [fail_one_round(each) for each in (0.0, 1.5, 0.6, 0.1, 1.5)]
+    assert steps == [Backoff, Backoff, FetchMap, Backoff, Backoff]
+    successful = fixture.make_call(WRITE)
+    next_address(successful)
+    successful.record_success()
+    assert fail_one_round(60.0) is Backoff
+
+
 def test_a_stale_route_triggers_a_map_refresh() -> None:
     """STALE_ROUTE causes a refresh and a new round only if the node's epoch is newer."""
     fixture = CallFixture()
