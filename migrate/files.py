@@ -5,9 +5,10 @@ IDs are stored in the index, with one JSON object per line. They are also stored
 software looks for them: in file names, in modification times, and in header lines before each
 message of an mbox file.
 
-The mbox dialect is mboxrd. A "From " line precedes each message, and exactly one newline follows
-it. Each line that starts with "From " after any number of ">" gets one more ">". Reading reverses
-these steps, so a message without a final newline is restored without one.
+The mbox dialect is mboxrd. A "From " line precedes each message, and an empty line follows it. Each
+line that starts with "From " after any number of ">" gets one more ">". A message without a final
+newline gets one, and its "From " line has a sender that says so. Reading reverses these steps.
+Up to 0.7.0, such a message was followed by a single newline, and had the usual sender.
 """
 
 from __future__ import annotations
@@ -34,6 +35,7 @@ MBOX_SUFFIX = ".mbox"
 INBOX = "INBOX"
 NAME_MAX_CHARS = 200  # Most file systems limit a file name to 255 bytes.
 SEPARATOR_SENDER = "MAILER-DAEMON"
+UNTERMINATED_SENDER = "MAILER-DAEMON@no-final-newline.invalid"
 
 _TO_QUOTE = re.compile(rb"^(?=>*From )", re.MULTILINE)
 _QUOTED = re.compile(rb"^>(?=>*From )", re.MULTILINE)
@@ -153,10 +155,26 @@ def format_mbox_message(raw: bytes, internal_time_ms: int, flags: bytes = b"") -
     `flags` holds header lines from `format_mbox_flags`, which are inserted before the message.
     """
     timestamp = time.asctime(time.gmtime(max(0, internal_time_ms) // 1000))
-    separator = b"From %b %b\n" % (SEPARATOR_SENDER.encode(), timestamp.encode())
+    is_terminated = raw.endswith(b"\n")
+    sender = SEPARATOR_SENDER if is_terminated else UNTERMINATED_SENDER
+    separator = f"From {sender} {timestamp}\n".encode()
+    # Without an empty line (RFC 4155), other programs read the next message as a part of this one.
+    ending = b"\n" if is_terminated else b"\n\n"
     if b"\r\n" in raw[: raw.find(b"\n") + 1]:
         flags = flags.replace(b"\n", b"\r\n")
-    return separator + flags + quote_from_lines(raw) + b"\n"
+    return separator + flags + quote_from_lines(raw) + ending
+
+
+def remove_mbox_ending(text: bytes, separator: bytes) -> bytes:
+    """Remove the newlines that `format_mbox_message` has added after a message.
+
+    `separator` is its "From " line, which shows whether the file was converted to CRLF.
+    """
+    newline = b"\r\n" if separator.endswith(b"\r\n") else b"\n"
+    text = text.removesuffix(newline)
+    if separator.startswith(f"From {UNTERMINATED_SENDER} ".encode()):
+        return text.removesuffix(newline)
+    return text
 
 
 def format_mbox_flags(keywords: tuple[str, ...], deleted: bool) -> bytes:

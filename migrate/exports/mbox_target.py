@@ -88,7 +88,8 @@ class MboxTarget(ExportTarget):
         with path.open("rb") as file:
             file.seek(start)
             message = file.read(max(0, entry.end_bytes - start))
-        raw = mailfiles.unquote_from_lines(message.partition(b"\n")[2].removesuffix(b"\n"))
+        separator, _, text = message.partition(b"\n")
+        raw = mailfiles.unquote_from_lines(mailfiles.remove_mbox_ending(text, separator))
         return mailfiles.restore_original(raw, entry)
 
     def _write(

@@ -15,10 +15,16 @@ from functools import cache, lru_cache
 from typing import BinaryIO
 
 from mailraft.migrate import header
-from mailraft.migrate.files import MboxDialect, unquote_from_lines
+from mailraft.migrate.files import (
+    UNTERMINATED_SENDER,
+    MboxDialect,
+    remove_mbox_ending,
+    unquote_from_lines,
+)
 from mailraft.mime import dates
 
 OWN_SENDER = b"From MAILER-DAEMON "
+_OWN_SENDERS = (OWN_SENDER, f"From {UNTERMINATED_SENDER} ".encode())
 BLOCK_BYTES = 1024 * 1024
 # This much data after a line suffices to decide whether it is a separator.
 CONTEXT_BYTES = 4 * 1024
@@ -116,7 +122,7 @@ def _split_messages(file: BinaryIO, max_bytes: int) -> Iterator[tuple[bytes, byt
     The bytes are None if the message is far above `max_bytes`.
     """
     blocks = _BlockReader(file)
-    is_own = blocks.read(0, len(OWN_SENDER)) == OWN_SENDER
+    is_own = blocks.read(0, max(map(len, _OWN_SENDERS))).startswith(_OWN_SENDERS)
     line = blocks.find_separator(0)
     while line is not None:
         text_end, has_valid_length = blocks.skip_content_length(line.end)
@@ -124,7 +130,7 @@ def _split_messages(file: BinaryIO, max_bytes: int) -> Iterator[tuple[bytes, byt
         # mailraft's export does not quote a "From " that follows a byte order mark.
         while (
             is_own
-            and line.text.startswith(OWN_SENDER)
+            and line.text.startswith(_OWN_SENDERS)
             and following
             and following.has_byte_order_mark
         ):
@@ -137,8 +143,8 @@ def _split_messages(file: BinaryIO, max_bytes: int) -> Iterator[tuple[bytes, byt
 
 def _strip_framing(raw: bytes, separator: bytes) -> bytes:
     """Remove the empty line that an mbox file appends to a message."""
-    if separator.startswith(OWN_SENDER):
-        raw = raw.removesuffix(b"\r\n" if separator.endswith(b"\r\n") else b"\n")
+    if separator.startswith(_OWN_SENDERS):
+        raw = remove_mbox_ending(raw, separator)
     elif raw.endswith(b"\n\r\n"):
         raw = raw[:-2]
     elif raw.endswith(b"\n\n"):
@@ -154,7 +160,7 @@ def _is_separator(data: bytes, line: re.Match[bytes]) -> bool:
         return False
     after_empty = before.endswith(b"\n\n") or not before.strip()
     if _parse_separator_time(text) is not None:
-        own = text.startswith(OWN_SENDER)
+        own = text.startswith(_OWN_SENDERS)
         # Exclude sentences such as "From Monday 5 March 2012 10:00 we are closed".
         plain = after_empty and _ASCTIME.search(text) is not None
         return own or plain or _FIELD.match(data, end) is not None

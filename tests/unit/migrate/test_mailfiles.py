@@ -104,6 +104,15 @@ def test_mbox_round_trip(raws: list[bytes]) -> None:
     """Any messages that are written to an mbox file are read back byte for byte."""
     written = b"".join(mailfiles.format_mbox_message(raw, 1_700_000_000_000) for raw in raws)
     assert read_mbox(written) == raws
+    # Other programs recognize a separator only after an empty line.
+    assert written.count(b"\n\nFrom MAILER-DAEMON") == len(raws) - 1
+
+
+def test_an_earlier_export_of_a_message_without_a_final_newline() -> None:
+    """Up to 0.7.0, a single newline followed such a message."""
+    separator = b"From MAILER-DAEMON Thu Jan  1 00:00:00 1970\n"
+    written = separator + b"Subject: a\n" + separator + b"Subject: b\n\n"
+    assert read_mbox(written) == [b"Subject: a", b"Subject: b\n"]
 
 
 @given(RAW)
