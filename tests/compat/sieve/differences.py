@@ -264,6 +264,13 @@ DIFFERENCES = (
         agrees_after(add_empty_line, same_outcome=False),
     ),
     Difference(
+        "empty body",
+        "Pigeonhole treats it as missing. By RFC 5173 section 4, a body is missing only if no "
+        "empty line follows the header.",
+        r"\bbody :raw",
+        agrees_after(substitute(rb"\A((?:.+\r\n)+\r\n)\Z", rb"\1text\r\n")),
+    ),
+    Difference(
         "NUL in an edited header",
         "After an edit, Pigeonhole 0.5 can miss the text after a NUL in a field.",
         "(add|delete)header",
