@@ -119,11 +119,12 @@ def _list_parameters(operation: ApiOperation) -> Iterator[_Json]:
         schema = {"type": "string", "minLength": 1, **({"examples": [example]} if example else {})}
         yield {"name": name, "in": "path", "required": True, "description": text, "schema": schema}
     if operation.query:
-        members = operation.query.model_json_schema(schema_generator=_SchemaGenerator)["properties"]
-        for name, member in members.items():
+        query = operation.query.model_json_schema(schema_generator=_SchemaGenerator)
+        for name, member in query["properties"].items():
             text = member.pop("description")
             schema = member.get("anyOf", [member])[0]  # A query string cannot contain null.
-            yield {"name": name, "in": "query", "description": text, "schema": schema}
+            required = {"required": True} if name in query.get("required", ()) else {}
+            yield {"name": name, "in": "query", **required, "description": text, "schema": schema}
     if operation.method != "GET":
         yield {"name": KEY_HEADER, "in": "header", **_REQUEST_HEADERS[KEY_HEADER]}
     if operation.accepts_if_match:
