@@ -141,7 +141,8 @@ class AccountWatchRegistry:
             try:
                 await mail.get_account(account, consistency=Consistency.LEASE)
             except errors.AccountNotFoundError:
-                for watcher in self._watchers.get(account, {}).get(incarnation, ()):
+                # A watcher may stop watching when it is notified.
+                for watcher in list(self._watchers.get(account, {}).get(incarnation, ())):
                     watcher.account_deleted()
             except MailraftError:
                 await asyncio.sleep(RETRY_S)
