@@ -111,7 +111,9 @@ def _build_voting_monitor() -> VotingMonitor:
     view: Any = SimpleNamespace(peers=list)
     host = SimpleNamespace(idle_heartbeat_s=0.0, is_disk_hung=False, is_shutting_down=False)
     runtime: Any = SimpleNamespace(host=host, replicas={}, current_flush_s=0.0)
-    disk: Any = SimpleNamespace(start_if_due=lambda: None, running_s=0.0, error="")
+    disk: Any = SimpleNamespace(
+        start_if_due=lambda: None, take_duration_s=lambda: None, running_s=0.0, error=""
+    )
     return VotingMonitor(view, runtime, disk)
 
 
