@@ -38,6 +38,7 @@ SHORT_QUEUE_MAX: Final = 4
 # those are long. Its further calls are then refused whatever their account is.
 UNREAD_MAX: Final = 48
 UNREAD_RETRY_S: Final = 0.5
+RETRY_STEP_MS: Final = 100
 PEERS_MAX: Final = 4_096
 
 _API: Final = "/mailraft.v1."
@@ -45,6 +46,10 @@ _WRITES: Final = (MethodPolicy.ROUTE_WRITE, MethodPolicy.ROUTE_DELIVER)
 # A client needs the map to find a server that has capacity, and a watch is idle most of the time.
 _UNQUEUED: Final = (MethodPolicy.ROUTE_MAP, MethodPolicy.ROUTE_WATCH)
 _DATA_STREAMS: Final = ("UploadBlob", "DownloadBlob", "DownloadPart")
+_SERVER_IS_FULL: Final = "it has reached its limit of concurrent calls"
+_QUEUE_IS_LONG: Final = (
+    "the calls of this caller that are waiting would make this one miss its deadline"
+)
 
 
 class RefusalStatus(NamedTuple):
@@ -71,13 +76,13 @@ class Admission:
         self.callers_by_peer: dict[str, str] = {}
         self.accepted = Counter[str]()  # The tasks of these calls start in the next iteration.
 
-    def remember_peer(self, open_call: OpenCall, context: Any) -> None:
-        """Note the connection of a caller that has a queue."""
-        if open_call.is_from_server:
+    def remember_peer(self, caller: str, context: Any, *, is_from_server: bool) -> None:
+        """Note the connection of a caller that has a queue or was refused."""
+        if is_from_server:
             return  # Its connection carries the calls of several callers.
         if len(self.callers_by_peer) >= PEERS_MAX:
             self.callers_by_peer.clear()
-        self.callers_by_peer[context.peer()] = open_call.caller
+        self.callers_by_peer[context.peer()] = caller
 
 
 class MethodAdmission:
@@ -108,7 +113,13 @@ class MethodAdmission:
         if not self.is_queued or not server.callers_by_peer:
             return None
         caller = server.callers_by_peer.get(context.peer())
-        if caller is None or not server.queue.is_overloaded(caller):
+        if caller is None:
+            return None
+        control = self._control
+        if control is not None and not self._streaming and control.is_full(1):
+            server.queue.record_refusal(caller)
+            return _build_refusal(_SERVER_IS_FULL, control.record_rejection())
+        if not server.queue.is_overloaded(caller):
             return None
         if server.accepted[caller] + server.gate.count_unread(caller) < UNREAD_MAX:
             if not server.accepted:
@@ -116,8 +127,7 @@ class MethodAdmission:
             server.accepted[caller] += 1
             return None
         server.queue.record_unread_refusal(caller)
-        # With a rounded delay, the status is nearly always in the cache.
-        return _encode_refusal(round(compute_retry_delay_ms(UNREAD_RETRY_S), -2))
+        return _build_refusal(_QUEUE_IS_LONG, compute_retry_delay_ms(UNREAD_RETRY_S))
 
     def open(self, presented: Principal | None, caller: Principal | None, context: Any) -> OpenCall:
         """Count a call against the limits. Raise OverloadedError or RateLimitedError.
@@ -127,6 +137,8 @@ class MethodAdmission:
         server = self._server
         name = f"plaintext{CONNECTION_SEPARATOR}{context.peer()}" if caller is None else str(caller)
         control = self._control
+        usage = server.callers.get_usage(presented)
+        is_from_server = presented is not None and usage is None
         try:
             is_nearly_full = control is not None and control.is_full(1 - SPARE_CALLS_SHARE)
             if is_nearly_full and self.is_queued and server.queue.has_backlog(name):
@@ -134,12 +146,12 @@ class MethodAdmission:
                     "the server is overloaded, and calls of this caller are already waiting",
                     retry_after_ms=compute_retry_delay_ms(UNREAD_RETRY_S),
                 )
-            usage = server.callers.get_usage(presented)
             open_call = server.callers.open(usage, control, streaming=self._streaming)
         except errors.MailraftError:
             server.queue.record_refusal(name)
+            server.remember_peer(name, context, is_from_server=is_from_server)
             raise
-        open_call.is_from_server = presented is not None and usage is None
+        open_call.is_from_server = is_from_server
         is_gateway = presented is not None and presented.role is Role.GATEWAY
         open_call.is_relayed = open_call.is_from_server or is_gateway
         # A service can also call this server itself, and those calls have a queue of their own.
@@ -179,13 +191,17 @@ class MethodAdmission:
             return functools.partial(context.read)
         return self._server.gate.bind_stream(open_call.caller, context, is_upload=is_upload)
 
+    def _remember_peer(self, open_call: OpenCall, context: Any) -> None:
+        is_from_server = open_call.is_from_server
+        self._server.remember_peer(open_call.caller, context, is_from_server=is_from_server)
+
     async def _wait_to_read(
         self, open_call: OpenCall, context: Any, *, may_be_large: bool
     ) -> receiving.ReadTicket:
         gate = self._server.gate
         if ticket := gate.try_enter(open_call.caller, may_be_large=may_be_large):
             return ticket
-        self._server.remember_peer(open_call, context)
+        self._remember_peer(open_call, context)
         budget_s = _get_budget_s(context)
         unread_before = gate.count_unread(open_call.caller)
         arrival_s = time.monotonic()
@@ -237,7 +253,7 @@ class MethodAdmission:
                 if seat.started_s is None:
                     await self._wait_in_memory(open_call, seat)
             except errors.OverloadedError:
-                self._server.remember_peer(open_call, context)
+                self._remember_peer(open_call, context)
                 raise
         # A larger request has reserved its memory when it was read.
         if self._cost is not None and open_call.request_bytes <= REQUEST_MAX_BYTES:
@@ -305,11 +321,14 @@ def _get_first_account(request: Any) -> str:
     return account if len(account) <= limits.ACCOUNT_ID_MAX_BYTES else ""
 
 
-@functools.lru_cache(maxsize=16)  # Encoding the status would be a third of a refusal's cost.
-def _encode_refusal(retry_after_ms: int) -> RefusalStatus:
-    error = errors.OverloadedError(
-        "the server is overloaded: the calls of this caller that are waiting would make this one "
-        "miss its deadline",
-        retry_after_ms=retry_after_ms,
-    )
+def _build_refusal(cause: str, retry_after_ms: int) -> RefusalStatus:
+    # With a rounded delay, the status is nearly always in the cache.
+    rounded_ms = math.ceil(retry_after_ms / RETRY_STEP_MS) * RETRY_STEP_MS
+    return _encode_refusal(cause, rounded_ms)
+
+
+@functools.lru_cache(maxsize=128)  # Encoding the status would be a third of a refusal's cost.
+def _encode_refusal(cause: str, retry_after_ms: int) -> RefusalStatus:
+    message = f"the server is overloaded: {cause}"
+    error = errors.OverloadedError(message, retry_after_ms=retry_after_ms)
     return RefusalStatus(error.code, error.format_message(), error.trailing_metadata())

@@ -332,6 +332,39 @@ async def test_only_the_work_of_an_overloaded_caller_is_refused_unread(server, m
     assert server.interceptor.refuse_unread(READ, Context("service/other")) is None
 
 
+async def test_a_full_server_refuses_further_calls_unread(server):
+    """A refusal by the handler would cost as much time as serving a small call."""
+    interceptor = server.interceptor
+    control = interceptor.admission.control
+    await server.call(Context("service/other"), MAP)
+    while not control.is_full(1):
+        control.enter(streaming=False)
+    assert interceptor.refuse_unread(READ, Context()) is None
+    await asyncio.wait([await server.call(Context())])
+
+    status = interceptor.refuse_unread(READ, Context())
+    error = errors.from_rpc_error(SimpleNamespace(trailing_metadata=lambda: status.trailers))
+    assert isinstance(error, errors.OverloadedError)
+    assert "limit of concurrent calls" in error.message
+    assert error.retry_after_ms >= fair_queue.RETRY_AFTER_MIN_MS
+    assert control.rejected == 2
+
+    control.leave(streaming=False)
+    assert interceptor.refuse_unread(READ, Context()) is None
+
+
+async def test_a_full_server_still_accepts_streams(server):
+    """Streams have a limit of their own."""
+    control = server.interceptor.admission.control
+    while not control.is_full(1):
+        control.enter(streaming=False)
+    await asyncio.wait([await server.call(Context())])
+    context = Context()
+    await server.start_reading(UPLOAD, context)
+    assert context.status is None
+    assert control.streams == 1
+
+
 async def test_calls_that_pile_up_unread_are_refused_before_any_has_expired(server, monkeypatch):
     """These calls never reach the queue for seats, so only their reads can reveal the overload."""
     clock = SimpleNamespace(now_s=0.0)
