@@ -45,6 +45,7 @@ BOUNDED_KEYS = {
     "wire/method_policies.py load_services",
     "wire/principals.py find_options_field",
     "wire/server/access.py _parse_principal",
+    "wire/server/admission.py _encode_refusal",
     "wire/server/call_stats.py _format_level",
     # The cache has two entries.
     "migrate/sources/mbox.py _parse_separator_time",
