@@ -353,6 +353,39 @@ async def test_a_full_server_refuses_further_calls_unread(server):
     assert interceptor.refuse_unread(READ, Context()) is None
 
 
+@pytest.mark.parametrize("delay_ms", [50, 100, 1_230])
+async def test_an_unread_refusal_does_not_shorten_the_retry_delay(server, monkeypatch, delay_ms):
+    """A delay that is rounded down to zero would let clients retry a full server at once."""
+    control = server.interceptor.admission.control
+    monkeypatch.setattr(control, "record_rejection", lambda: delay_ms)
+    while not control.is_full(1):
+        control.enter(streaming=False)
+    await asyncio.wait([await server.call(Context())])
+
+    status = server.interceptor.refuse_unread(READ, Context())
+    error = errors.from_rpc_error(SimpleNamespace(trailing_metadata=lambda: status.trailers))
+    assert error.retry_after_ms >= delay_ms
+
+
+async def test_a_router_is_not_refused_for_the_overload_of_one_of_its_callers(server, monkeypatch):
+    """Its connection carries the calls of several callers, so a refusal must not tie it to one."""
+    control = server.interceptor.admission.control
+    while not control.is_full(1):
+        control.enter(streaming=False)
+    refused = Context("router/r1", [(access.PRINCIPAL_KEY, SERVICE)])
+    await asyncio.wait([await server.call(refused)])
+    assert refused.status is grpc.StatusCode.RESOURCE_EXHAUSTED
+    while control.calls:
+        control.leave(streaming=False)
+
+    monkeypatch.setattr(admission, "UNREAD_MAX", 0)
+    monkeypatch.setattr(server.queue, "is_overloaded", lambda caller: caller == SERVICE)
+    await server.call(Context())
+    server.released.set()
+    routed = await server.call(Context("router/r1", [(access.PRINCIPAL_KEY, "service/other")]))
+    assert await routed == b""
+
+
 async def test_a_full_server_still_accepts_streams(server):
     """Streams have a limit of their own."""
     control = server.interceptor.admission.control

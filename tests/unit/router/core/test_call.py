@@ -7,7 +7,7 @@ from tests.unit.router.aio.test_hedging import FAST_S, KIND, prime_latencies
 from tests.unit.router.core.test_balancer import Clock, make_cluster_map
 
 from mailraft.router.core.attempts import Destination, ReplicaTarget
-from mailraft.router.core.balancer import Balancer
+from mailraft.router.core.balancer import MAP_DOUBTED_AFTER_S, Balancer
 from mailraft.router.core.call import (
     LEADER_SILENT_S,
     AttemptPlan,
@@ -107,6 +107,28 @@ def test_the_map_is_fetched_if_the_known_replicas_keep_refusing() -> None:
     next_address(successful)
     successful.record_success()
     assert fail_one_round(60.0) is Backoff
+
+
+def test_a_healthy_shard_does_not_postpone_the_map_fetch_for_a_failing_one() -> None:
+    """A busy client always has successful calls to other shards, and must still find the leader."""
+    fixture = CallFixture()
+    two_shards = make_cluster_map(leader=1)
+    two_shards.epoch += 1
+    two_shards.shards.add(id=2, replicas=two_shards.shards[0].replicas)
+    fixture.balancer.install(two_shards)
+
+    def fail_one_round() -> type:
+        call = fixture.make_call(WRITE)
+        while isinstance(step := call.next_step(), AttemptPlan):
+            call.record_failure(errors.NoLeaderError())
+        return type(step)
+
+    assert fail_one_round() is Backoff
+    fixture.clock.now_s += 2 * MAP_DOUBTED_AFTER_S
+    successful = fixture.make_call(WRITE._replace(shard=2))
+    next_address(successful)
+    successful.record_success()
+    assert fail_one_round() is FetchMap
 
 
 def test_a_stale_route_triggers_a_map_refresh() -> None:
