@@ -28,7 +28,12 @@ from mailraft.wire.server import access, call_memory, incoming, large_requests, 
 from mailraft.wire.server.access import Principal, Role
 from mailraft.wire.server.call_stats import get_level_label
 from mailraft.wire.server.incoming import REQUEST_MAX_BYTES
-from mailraft.wire.server.rate_limits import AdmissionControl, CallerLimiter, OpenCall
+from mailraft.wire.server.rate_limits import (
+    RESERVED_CALLS,
+    AdmissionControl,
+    CallerLimiter,
+    OpenCall,
+)
 
 # Callers that have a queue leave this share of the server's calls to the others.
 SPARE_CALLS_SHARE: Final = 1 / 8
@@ -42,6 +47,7 @@ RETRY_STEP_MS: Final = 100
 PEERS_MAX: Final = 4_096
 
 _API: Final = "/mailraft.v1."
+_HEALTH_CHECK: Final = "/grpc.health.v1.Health/Check"
 _WRITES: Final = (MethodPolicy.ROUTE_WRITE, MethodPolicy.ROUTE_DELIVER)
 # A client needs the map to find a server that has capacity, and a watch is idle most of the time.
 _UNQUEUED: Final = (MethodPolicy.ROUTE_MAP, MethodPolicy.ROUTE_WATCH)
@@ -103,9 +109,13 @@ class MethodAdmission:
         route = declared.policy.route if declared else MethodPolicy.ROUTE_UNSPECIFIED
         self._bulkhead = MethodPolicy.ROUTE_WRITE if route in _WRITES else route
         # Operators must still be able to inspect and repair an overloaded cluster.
-        is_for_services = Role.SERVICE in access.TABLE.get(path, ())
+        roles = access.TABLE.get(path, ())
+        is_for_services = Role.SERVICE in roles
         is_work = path.endswith(_DATA_STREAMS) if streaming else route not in _UNQUEUED
         self.is_queued = self._control is not None and is_for_services and is_work
+        is_for_operators = Role.OPERATOR in roles and not is_for_services
+        has_reserve = is_for_operators or route == MethodPolicy.ROUTE_MAP or path == _HEALTH_CHECK
+        self._extra_calls = RESERVED_CALLS if has_reserve else 0
 
     def refuse_unread(self, context: Any) -> RefusalStatus | None:
         """Return the status with which a call that has just arrived must be refused, if any."""
@@ -146,7 +156,9 @@ class MethodAdmission:
                     "the server is overloaded, and calls of this caller are already waiting",
                     retry_after_ms=compute_retry_delay_ms(UNREAD_RETRY_S),
                 )
-            open_call = server.callers.open(usage, control, streaming=self._streaming)
+            open_call = server.callers.open(
+                usage, control, streaming=self._streaming, extra_calls=self._extra_calls
+            )
         except errors.MailraftError:
             server.queue.record_refusal(name)
             server.remember_peer(name, context, is_from_server=is_from_server)

@@ -35,6 +35,9 @@ HELD_BYTES_PER_CALLER_MAX = HELD_BYTES_MAX // 2
 LARGE_REQUESTS_MAX = 3  # The server works on this many requests above the usual size limit.
 BUDGET_PER_LARGE_REQUEST_BYTES = 384 * 1024 * 1024  # A small memory budget allows fewer of them.
 TRACKED_CALLERS_MAX = 1_024
+# The limits on concurrent calls are higher by this number for the calls that deal with an overload:
+# those of operators, health checks, and requests for the cluster map.
+RESERVED_CALLS = 64
 # The retry delay grows with the rejection rate. If n callers respect it, there are about 10 *
 # sqrt(n) rejections per second, so rejections stay cheap for any number of callers.
 _DELAY_MS_PER_REJECTION_RATE = 10
@@ -58,9 +61,13 @@ class AdmissionControl:
         self._recent_rejections = 0.0  # This is an exponentially decaying count of rejections.
         self._last_rejection_s = float("-inf")
 
-    def enter(self, *, streaming: bool) -> None:
-        """Count a call or stream as open until `leave()`. Raise OverloadedError at the limit."""
-        full = self.streams >= self._streams_max if streaming else self.calls >= self._calls_max
+    def enter(self, *, streaming: bool, extra_calls: int = 0) -> None:
+        """Count a call or stream as open until `leave()`. Raise OverloadedError at the limit.
+
+        The limit on unary calls is raised by `extra_calls` for this call.
+        """
+        calls_max = self._calls_max + extra_calls
+        full = self.streams >= self._streams_max if streaming else self.calls >= calls_max
         if full:
             raise errors.OverloadedError(
                 f"the server is overloaded: {self.calls} calls and {self.streams} streams are open",
@@ -266,16 +273,18 @@ class CallerLimiter:
         admission: AdmissionControl | None = None,
         *,
         streaming: bool,
+        extra_calls: int = 0,
     ) -> OpenCall:
         """Admit a call, and return the object to close when the call ends.
 
+        The limits on concurrent unary calls are raised by `extra_calls` for this call.
         Raises OverloadedError at a concurrency limit, and RateLimitedError at the call rate limit.
         """
         if get_usage is not None:
             count, limit = (
                 (get_usage.streams, self._limits.streams_max)
                 if streaming
-                else (get_usage.calls, self._limits.calls_max)
+                else (get_usage.calls, self._limits.calls_max + extra_calls)
             )
             if count >= limit:
                 resource = "streams" if streaming else "calls"
@@ -285,7 +294,7 @@ class CallerLimiter:
                 )
             self.take(get_usage, "calls", 1)
         if admission is not None:
-            admission.enter(streaming=streaming)
+            admission.enter(streaming=streaming, extra_calls=extra_calls)
         if get_usage is not None:
             get_usage.streams += streaming
             get_usage.calls += not streaming

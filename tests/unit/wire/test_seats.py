@@ -16,11 +16,18 @@ from mailraft.wire.fairness import fair_queue, seat_limit, usage
 from mailraft.wire.memory import MIB, process_budget
 from mailraft.wire.server import access, admission, call_memory, receiving
 from mailraft.wire.server.interceptor import Interceptor
-from mailraft.wire.server.rate_limits import AdmissionControl, CallerLimiter, CallerLimits
+from mailraft.wire.server.rate_limits import (
+    RESERVED_CALLS,
+    AdmissionControl,
+    CallerLimiter,
+    CallerLimits,
+)
 from memory_pressure import limit_memory
 
 READ = "/mailraft.v1.MessageService/GetMessage"
 MAP = "/mailraft.v1.ClusterService/GetClusterMap"
+HEALTH = "/grpc.health.v1.Health/Check"
+STATUS = "/mailraft.v1.AdminService/GetClusterStatus"
 UPLOAD = "/mailraft.v1.BlobService/UploadBlob"
 DOWNLOAD = "/mailraft.v1.BlobService/DownloadBlob"
 WATCH = "/mailraft.v1.MessageService/Watch"
@@ -384,6 +391,36 @@ async def test_a_router_is_not_refused_for_the_overload_of_one_of_its_callers(se
     server.released.set()
     routed = await server.call(Context("router/r1", [(access.PRINCIPAL_KEY, "service/other")]))
     assert await routed == b""
+
+
+@pytest.mark.parametrize(
+    ("caller", "path"), [(SERVICE, MAP), (SERVICE, HEALTH), ("operator/admin", STATUS)]
+)
+async def test_calls_that_deal_with_an_overload_have_a_reserve(server, caller, path):
+    """They are admitted when the server and the caller are at their limits, up to a bound."""
+    admitting = server.interceptor.admission
+    role, name = caller.split("/")
+    caller_usage = admitting.callers.get_usage(access.Principal(access.Role(role), name))
+    caller_usage.calls = CallerLimits().calls_max + RESERVED_CALLS - 1
+    while not admitting.control.is_full(1):
+        admitting.control.enter(streaming=False)
+    await server.call(Context(caller), path)
+    assert server.started == 1
+
+    surplus = Context(caller)
+    await asyncio.wait([await server.call(surplus, path)])
+    assert surplus.status == grpc.StatusCode.RESOURCE_EXHAUSTED
+
+
+async def test_the_reserve_of_a_server_is_bounded(server):
+    """Many callers together must not exceed it either."""
+    control = server.interceptor.admission.control
+    while not control.is_full(1):
+        control.enter(streaming=False)
+    control.calls += RESERVED_CALLS
+    context = Context()
+    await asyncio.wait([await server.call(context, MAP)])
+    assert context.status == grpc.StatusCode.RESOURCE_EXHAUSTED
 
 
 async def test_a_full_server_still_accepts_streams(server):
