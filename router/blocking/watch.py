@@ -32,10 +32,8 @@ class BlockingWatches:
     def __init__(self, dispatcher: BlockingDispatcher) -> None:
         self._dispatcher = dispatcher
         self._lock = threading.Lock()  # This protects all streams and their subscriptions.
-        self._streams = WatchStreamPool(
-            lambda address: _BlockingStream(dispatcher.nodes, address, self._lock)
-        )
         self._stale_route = threading.Event()
+        self._streams = WatchStreamPool(self._open_stream)
 
     def watch(
         self,
@@ -69,6 +67,12 @@ class BlockingWatches:
             with self._lock:
                 watch.close()
 
+    def _open_stream(self, address: str) -> _BlockingStream:
+        # The node may have left the cluster. A client that only watches makes no other call that
+        # would reveal the newer map.
+        on_unreachable = self._stale_route.set
+        return _BlockingStream(self._dispatcher.nodes, address, self._lock, on_unreachable)
+
     def _send_requests(
         self, watch: CallerWatch[_BlockingStream], requests: Sequence[change_pb2.WatchRequest]
     ) -> None:
@@ -92,11 +96,21 @@ class BlockingWatches:
 
 
 class _BlockingStream(WatchStream):
-    """A Watch stream to one node, served by a reader thread."""
+    """A Watch stream to one node, served by a reader thread.
 
-    def __init__(self, nodes: BlockingClusterView, address: str, lock: threading.Lock) -> None:
+    `on_unreachable` is called if the node is unavailable before it has sent any response.
+    """
+
+    def __init__(
+        self,
+        nodes: BlockingClusterView,
+        address: str,
+        lock: threading.Lock,
+        on_unreachable: Callable[[], object],
+    ) -> None:
         super().__init__(address)
         self._nodes, self._lock = nodes, lock
+        self._on_unreachable = on_unreachable
         # None ends the iterator, and with it the gRPC thread that sends the requests.
         self._requests: queue.Queue[change_pb2.WatchRequest | None] = queue.Queue()
         self._last_response_s = time.monotonic()
@@ -118,13 +132,17 @@ class _BlockingStream(WatchStream):
 
     def _read(self) -> None:
         error: errors.MailraftError = errors.ShuttingDownError(f"{self.address} ended the stream")
+        has_responded = False
         try:
             for response in self._call:
+                has_responded = True
                 self._last_response_s = time.monotonic()
                 with self._lock:
                     self.receive(response)
         except grpc.RpcError as rpc_error:
             error = self._nodes.classify_failure(self.address, rpc_error)
+        if not has_responded and isinstance(error, errors.UnavailableError):
+            self._on_unreachable()
         with self._lock:
             self.is_closed = True
             self._requests.put(None)

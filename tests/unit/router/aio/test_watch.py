@@ -5,15 +5,16 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator, Generator
 from contextlib import aclosing, closing
+from unittest import mock
 
 import pytest
 from tests.unit.router.fakes import FakeCluster, fake_cluster, make_delivery, open_dispatcher
 
-from mailraft.client import Client
+from mailraft.client import Client, WatchList
 from mailraft.router.aio import watch
 from mailraft.router.aio.watch import Watches
 from mailraft.router.core.subscriptions import Subscriptions
-from mailraft.v1 import change_pb2, error_pb2
+from mailraft.v1 import change_pb2, cluster_pb2, error_pb2
 from mailraft.wire import credentials
 
 Events = AsyncGenerator[change_pb2.WatchResponse, None]
@@ -79,6 +80,29 @@ async def test_blocking_watches_share_a_stream_and_do_not_block_calls() -> None:
     async with asyncio.timeout(20), fake_cluster(1, 1) as cluster:
         await asyncio.to_thread(scenario, cluster)
         assert cluster.count_calls("Watch") == 1
+
+
+async def test_a_blocking_watch_finds_the_nodes_that_replaced_all_known_ones() -> None:
+    """A client that only watches must ask its target for a newer map by itself."""
+    async with asyncio.timeout(20), fake_cluster(1, 1) as old, fake_cluster(2, 1) as new:
+        target = new.nodes[1]
+        old_map = cluster_pb2.GetClusterMapResponse(map=old.map())
+        target.hooks["GetClusterMap"] = mock.AsyncMock(return_value=old_map)
+        new.epoch = 2
+        new.elect(0, 2)
+        with Client(target.address, insecure=True, direct=True) as mail:
+            accounts = WatchList()
+            accounts.add("alice")
+            events = mail.watch(accounts)
+            await asyncio.to_thread(next, events)
+            assert old.count_calls("Watch") == 1
+
+            del target.hooks["GetClusterMap"]
+            await old.nodes[1].stop()
+            accounts.add("bob")  # The fake sends an event only for a new subscription.
+            event = await asyncio.to_thread(next, events)
+            assert (event.account_id, event.change.state) == ("bob", "node-2")
+            events.close()
 
 
 async def test_two_watches_of_one_account_use_two_streams() -> None:
