@@ -24,6 +24,7 @@ from typing import Any
 import grpc
 
 from mailraft.wire import limits
+from mailraft.wire.grpc_wakeups import wakeup_socket
 
 TARGET_NAME = "mailraft"
 # This is the common name of a certificate that all nodes share (`shared_node_certificate`).
@@ -242,6 +243,7 @@ def open_channel(
     Raises InsecureAddressError for a plaintext connection to a non-loopback address.
     """
     channel: grpc.aio.Channel = _open(grpc.aio, address, credentials, options)
+    wakeup_socket.find()
     return channel
 
 

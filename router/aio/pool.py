@@ -17,6 +17,7 @@ from mailraft.router.core.loads import NodeLoads
 from mailraft.router.core.methods import ApiMethod
 from mailraft.wire import credentials as wire_credentials
 from mailraft.wire import errors, tracing
+from mailraft.wire.grpc_wakeups import wakeup_socket
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -84,6 +85,7 @@ class NodeConnection:
                 f"too many calls or bytes are in flight to {self.address} "
                 f"({self.calls_in_flight} calls)"
             )
+        wakeup_socket.record_call()
         self.calls_in_flight += 1
         self.bytes_in_flight += size_bytes
         try:
@@ -127,6 +129,7 @@ class NodeConnection:
             )
             try:
                 async for response in call:
+                    wakeup_socket.record_call()
                     yield response
             except grpc.aio.AioRpcError as error:
                 raise self.classify_failure(error) from None

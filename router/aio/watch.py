@@ -19,6 +19,7 @@ from mailraft.router.core.subscriptions import ACCOUNTS_PER_STREAM_MAX, HEARTBEA
 from mailraft.router.core.watch import CallerWatch, WatchStream, WatchStreamPool, make_heartbeat
 from mailraft.v1 import change_pb2
 from mailraft.wire import errors, limits, principals
+from mailraft.wire.grpc_wakeups import wakeup_socket
 
 # If a node does not read its stream, a caller's next request is delayed by at most this time.
 SUBSCRIBE_TIMEOUT_S = 5.0
@@ -203,6 +204,7 @@ class _AsyncStream(WatchStream):
                 response = await anext(responses, None)
             if response is None:
                 return
+            wakeup_socket.record_call()
             self.receive(response)
 
     def _close(self, error: errors.MailraftError) -> None:

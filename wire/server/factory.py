@@ -7,13 +7,10 @@ import logging
 import grpc
 
 from mailraft.wire.credentials import Options
+from mailraft.wire.grpc_wakeups import TESTED_GRPCIO_VERSIONS
 from mailraft.wire.server.interceptor import Interceptor
 
 log = logging.getLogger(__name__)
-
-# The polled server uses a private module of grpcio, which any release may change. CONTRIBUTING.md
-# names the tests that a version must pass before it is added here.
-TESTED_GRPCIO_VERSIONS = frozenset({"1.85.1"})
 
 # This is the setting `polled_server`, which applies to the whole process.
 is_polling_enabled = True

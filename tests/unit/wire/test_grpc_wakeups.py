@@ -1,0 +1,67 @@
+"""The socket through which grpc.aio wakes a busy event loop does not fill up."""
+
+import asyncio
+import socket
+import time
+from types import SimpleNamespace
+
+from tests.unit.router.fakes import fake_cluster, find_method, open_dispatcher
+
+from mailraft.wire import grpc_wakeups
+from mailraft.wire.grpc_wakeups import BYTES_KEPT, CALLS_PER_TRIM, WakeupSocket, wakeup_socket
+
+
+def count_bytes(reader):
+    """Return the number of bytes that wait in a socket."""
+    try:
+        return len(reader.recv(4_096, socket.MSG_PEEK))
+    except BlockingIOError:
+        return 0
+
+
+async def test_the_socket_of_a_busy_event_loop_does_not_fill_up():
+    """Long iterations complete many operations, of which grpcio reads only one byte."""
+    method = find_method("GetClusterMap")
+    counts = []
+
+    async def prolong_iterations():
+        while True:
+            time.sleep(0.003)  # noqa: ASYNC251 - this stands for the work of a saturated process
+            counts.append(count_bytes(wakeup_socket._socket))
+            await asyncio.sleep(0)
+
+    async def make_calls(node):
+        for _ in range(24):
+            await node.unary(method, method.request(), 30.0, ())
+
+    async with fake_cluster(1, 1) as cluster, open_dispatcher(cluster) as dispatcher:
+        node = dispatcher.nodes.pool.get_connection(cluster.nodes[1].address)
+        prolonging = asyncio.create_task(prolong_iterations())
+        await asyncio.gather(*(make_calls(node) for _ in range(16)))
+        assert not prolonging.done()
+        prolonging.cancel()
+    assert 0 < max(counts) < 200
+
+
+def test_trimming_leaves_bytes_that_wake_the_event_loop():
+    """A completed operation would otherwise wait for the next one."""
+    reader, writer = socket.socketpair()
+    with reader, writer:
+        reader.setblocking(False)
+        wakeups = WakeupSocket()
+        wakeups._socket = reader
+        writer.send(b"1" * 200)
+        for _ in range(2 * CALLS_PER_TRIM):
+            wakeups.record_call()
+        assert count_bytes(reader) == BYTES_KEPT
+    for _ in range(CALLS_PER_TRIM):
+        wakeups.record_call()  # A closed socket causes no error.
+
+
+async def test_an_untested_version_of_grpcio_is_left_alone(monkeypatch):
+    """Another version might need each of the bytes."""
+    async with fake_cluster(1, 1):
+        monkeypatch.setattr(grpc_wakeups, "grpc", SimpleNamespace(__version__="0.0.1"))
+        wakeups = WakeupSocket()
+        wakeups.find()
+        assert wakeups._socket is None
