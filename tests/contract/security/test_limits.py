@@ -187,14 +187,17 @@ async def test_concurrent_calls_are_limited(ports: ServingPorts, port: str) -> N
         ]
         await asyncio.gather(*(each.wait_for_connection() for each in silent))
         await asyncio.sleep(0.5)
-        rejection = await expect_error(channel.unary_unary(MAP)(b"", timeout=DEADLINE_S))
+        rejection = await expect_error(channel.unary_unary(GET)(b"", timeout=DEADLINE_S))
         assert isinstance(rejection, errors.OverloadedError)
         assert rejection.retry_after_ms
+        assert await channel.unary_unary(MAP)(b"", timeout=DEADLINE_S)  # The map has a reserve.
         await assert_others_are_served(ports, port)
         for each in silent:
             each.cancel()
         await asyncio.sleep(0.5)
-        assert await channel.unary_unary(MAP)(b"", timeout=DEADLINE_S)
+        # The request is empty, so its validation shows that the call was admitted.
+        rejection = await expect_error(channel.unary_unary(GET)(b"", timeout=DEADLINE_S))
+        assert isinstance(rejection, errors.InvalidArgumentError)
 
 
 @BOTH_PORTS
