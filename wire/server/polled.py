@@ -4,8 +4,8 @@ grpc.aio accepts about one call per iteration of the event loop, so calls that a
 rarely share a batch. This server accepts them in the same iteration. The C core of grpcio still
 implements HTTP/2, TLS, flow control, deadlines and the limits on connections and messages.
 
-This is the only module that uses grpcio's private `cygrpc`. The module `factory` imports it only
-for tested versions of grpcio. The code depends on three properties of `cygrpc`:
+This is the only module that imports grpcio's private `cygrpc`. The module `factory` imports it
+only for tested versions of grpcio. The code depends on three properties of `cygrpc`:
 
 - A batch of operations that the core rejects is never freed. A call therefore has at most one
   pending read and one pending write, and starts no operation after its status.

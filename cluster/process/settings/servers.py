@@ -49,7 +49,8 @@ class CallSettings(ProcessSettings):
     caller_calls_max: int = Field(default=3_072, ge=1)
     """Maximum number of concurrent calls from one client certificate.
 
-    Further calls fail with OVERLOADED and a retry delay.
+    Further calls fail with OVERLOADED and a retry delay. Operators' methods, health checks and
+    requests for the cluster map have a small reserve.
     """
     caller_streams_max: int = Field(default=3_072, ge=1)
     """Maximum number of concurrent streams from one client certificate.
@@ -324,5 +325,6 @@ class RouterSettings(ServerSettings):
     calls_max: int = Field(default=4_096, ge=1)
     """Maximum number of concurrent calls, excluding streams.
 
-    Further calls fail with OVERLOADED and a retry delay.
+    Further calls fail with OVERLOADED and a retry delay. Operators' methods, health checks and
+    requests for the cluster map have a small reserve.
     """
