@@ -5,7 +5,9 @@ from __future__ import annotations
 import os
 import shutil
 import threading
+import time
 from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
@@ -20,6 +22,7 @@ from mailraft.node.engine.store import NodeStore
 BODY_BYTES, COUNT = 16 * KIB, 1_000
 SHARE = 1 / 3
 INDEXES = range(2, COUNT + 2)
+UNLINK_DEADLINE_S = 30
 
 
 def open_at(path: Path) -> NodeStore:
@@ -48,9 +51,20 @@ def delete(store: NodeStore, *indexes: int) -> None:
     store.write([append(command(last)), apply(last, *gone)])
 
 
-def blobs(path: Path) -> dict[str, int]:
-    """Return the size of each blob file, by name."""
-    return {each.name: each.stat().st_size for each in (path / "db").glob("*.blob")}
+def blobs(store: NodeStore) -> dict[str, int]:
+    """Return the size of each blob file by name, once the disk has only those that are in use.
+
+    RocksDB unlinks obsolete files on a thread of its own.
+    """
+    backend = store._backend
+    deadline_s = time.monotonic() + UNLINK_DEADLINE_S
+    while True:
+        with suppress(FileNotFoundError):
+            sizes = {each.name: each.stat().st_size for each in backend._path.glob("*.blob")}
+            if sum(sizes.values()) == backend._read_body_size("total-blob-file-size"):
+                return sizes
+        assert time.monotonic() < deadline_s, "an obsolete blob file stays on the disk"
+        time.sleep(0.01)
 
 
 def collect(store: NodeStore, share: float = SHARE) -> int:
@@ -62,14 +76,14 @@ def collect(store: NodeStore, share: float = SHARE) -> int:
 
 
 @pytest.mark.slow
-def test_live_bodies_are_never_copied(store: NodeStore, tmp_path: Path) -> None:
+def test_live_bodies_are_never_copied(store: NodeStore) -> None:
     """Without deletions, no compaction rewrites a blob file."""
-    before = blobs(tmp_path)
+    before = blobs(store)
     for _ in range(3):
         for index in range(store.log_range(GROUP)[1] + 1, store.log_range(GROUP)[1] + 200):
             store.write([append(command(index, os.urandom(BODY_BYTES))), apply(index)])
         assert collect(store) == 0
-    after = blobs(tmp_path)
+    after = blobs(store)
     assert len(before) > 3
     assert before.items() <= after.items()
     assert sum(after.values()) < 1.05 * BODY_BYTES * (COUNT + 3 * 199)
@@ -80,7 +94,7 @@ def test_the_space_of_deleted_messages_is_reclaimed(store: NodeStore, tmp_path: 
     kept = {index: store.body(GROUP, index, 0) for index in INDEXES if index % 2}
     delete(store, *(index for index in INDEXES if index not in kept))
     assert collect(store) > 1
-    assert sum(blobs(tmp_path).values()) <= 1.05 * BODY_BYTES * len(kept) / (1 - SHARE)
+    assert sum(blobs(store).values()) <= 1.05 * BODY_BYTES * len(kept) / (1 - SHARE)
     assert {index: store.body(GROUP, index, 0) for index in kept} == kept
     store.close()
     store = open_at(tmp_path)
@@ -90,22 +104,22 @@ def test_the_space_of_deleted_messages_is_reclaimed(store: NodeStore, tmp_path: 
 
 
 def test_a_small_amount_of_garbage_is_collected_only_with_a_lower_threshold(
-    store: NodeStore, tmp_path: Path
+    store: NodeStore,
 ) -> None:
     """One fifth of garbage is not worth copying the rest, unless the disk is full."""
     delete(store, *INDEXES[::5])
-    before = blobs(tmp_path)
+    before = blobs(store)
     assert collect(store) == 0
-    assert before.items() <= blobs(tmp_path).items()
+    assert before.items() <= blobs(store).items()
     assert collect(store, 0.1) > 0
-    assert sum(blobs(tmp_path).values()) <= 1.05 * BODY_BYTES * COUNT * 0.8 / 0.9
+    assert sum(blobs(store).values()) <= 1.05 * BODY_BYTES * COUNT * 0.8 / 0.9
 
 
 def test_no_step_uses_more_space_than_is_free(
-    store: NodeStore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    store: NodeStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """On a nearly full disk a collection step rewrites fewer files, or none."""
-    before = blobs(tmp_path)
+    before = blobs(store)
     oldest = before[min(before)]
     delete(store, *INDEXES[::2])
     monkeypatch.setattr(store._backend, "usage", lambda: DiskUsage(1 << 30, oldest // 2))
@@ -113,27 +127,27 @@ def test_no_step_uses_more_space_than_is_free(
     free_bytes = 3 * oldest // 2  # Only the live half of a file needs space.
     monkeypatch.setattr(store._backend, "usage", lambda: DiskUsage(1 << 30, free_bytes))
     assert store.collect_garbage(SHARE)
-    after = blobs(tmp_path)
+    after = blobs(store)
     assert 0 < sum(after[each] for each in after.keys() - before.keys()) <= free_bytes // 2
 
 
 def test_a_long_scan_does_not_fill_the_disk(
-    store: NodeStore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    store: NodeStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Collection pauses before the files that a scan pins take half of the free space."""
-    before = blobs(tmp_path)
+    before = blobs(store)
     largest = max(before.values())
     delete(store, *INDEXES[::2])
     monkeypatch.setattr(store._backend, "usage", lambda: DiskUsage(1 << 30, 8 * largest))
     scan = store.bodies(GROUP)
     next(scan)
     assert collect(store) > 0
-    after = blobs(tmp_path)
+    after = blobs(store)
     assert before.items() <= after.items()
     assert sum(after.values()) - sum(before.values()) <= 4 * largest
     del scan
     collect(store)
-    assert sum(blobs(tmp_path).values()) <= 1.05 * BODY_BYTES * COUNT / 2 / (1 - SHARE)
+    assert sum(blobs(store).values()) <= 1.05 * BODY_BYTES * COUNT / 2 / (1 - SHARE)
 
 
 def test_nothing_is_copied_while_a_copy_of_the_store_is_kept(
@@ -162,16 +176,14 @@ def test_a_store_closes_while_garbage_is_collected(store: NodeStore, tmp_path: P
     again.close()
 
 
-def test_blob_files_are_rewritten_only_during_a_collection_step(
-    store: NodeStore, tmp_path: Path
-) -> None:
+def test_blob_files_are_rewritten_only_during_a_collection_step(store: NodeStore) -> None:
     """After a collection step, ordinary compactions no longer rewrite blob files."""
     delete(store, *INDEXES[::2])
     collect(store)
-    before = blobs(tmp_path)
+    before = blobs(store)
     family = store._backend._families[keys.BODY]
     rocks._compact(family, rocks.BottommostLevelCompaction.force())
-    assert blobs(tmp_path) == before
+    assert blobs(store) == before
 
 
 @pytest.mark.parametrize("is_recognized", [True, False])
@@ -182,8 +194,8 @@ def test_a_step_changes_an_option_only_with_an_unknown_build(
     if not is_recognized:
         monkeypatch.setattr(forced_collection, "_POLICY_DEFAULT", 7)
     delete(store, *INDEXES[::2])
-    before = sorted(blobs(tmp_path))
+    before = sorted(blobs(store))
     options_files = set(tmp_path.glob("db/OPTIONS-*"))
     assert store.collect_garbage(SHARE)
-    assert sorted(before - blobs(tmp_path).keys()) == before[: rocks.FILES_PER_STEP]
+    assert sorted(before - blobs(store).keys()) == before[: rocks.FILES_PER_STEP]
     assert (set(tmp_path.glob("db/OPTIONS-*")) == options_files) == is_recognized
