@@ -136,17 +136,17 @@ def test_a_long_scan_does_not_fill_the_disk(
 ) -> None:
     """Collection pauses before the files that a scan pins take half of the free space."""
     before = blobs(store)
-    largest = max(before.values())
+    free_bytes = 6 * MIB  # A whole collection copies about 4 MiB.
     delete(store, *INDEXES[::2])
-    monkeypatch.setattr(store._backend, "usage", lambda: DiskUsage(1 << 30, 8 * largest))
+    monkeypatch.setattr(store._backend, "usage", lambda: DiskUsage(1 << 30, free_bytes))
     scan = store.bodies(GROUP)
     next(scan)
     assert collect(store) > 0
     after = blobs(store)
     assert before.items() <= after.items()
-    assert sum(after.values()) - sum(before.values()) <= 4 * largest
+    assert sum(after.values()) - sum(before.values()) <= free_bytes // 2
     del scan
-    collect(store)
+    assert collect(store) > 0
     assert sum(blobs(store).values()) <= 1.05 * BODY_BYTES * COUNT / 2 / (1 - SHARE)
 
 
