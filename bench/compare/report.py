@@ -56,7 +56,8 @@ def section(rows: Sequence[ComparisonRow], results: Results, command: str) -> It
         for name, by_peer in results.samples.items()
         if any(row.name == name for row in rows)
     }
-    peers = {peer: title for peer, title in results.peers.items() if peer != OTHER_TREE}
+    measured = {peer for by_peer in samples.values() for peer in by_peer}
+    peers = {peer: title for peer, title in results.peers.items() if peer in measured}
     yield from format_head(replace(results, peers=peers), command)
     if any(row in GROUPS["failovers"] for row in rows):
         yield f"Failovers of each kind: {results.scale.failovers}.\n"

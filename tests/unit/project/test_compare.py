@@ -94,6 +94,16 @@ def test_report_shows_ratios() -> None:
     ]
 
 
+def test_a_section_names_only_the_systems_that_its_rows_measured() -> None:
+    """A system that ran only for other rows is left out."""
+    results = Results(
+        ComparisonScale(),
+        peers={MAILRAFT: "mailraft 1", "etcd": "etcd 2", "nats": "NATS 3"},
+        samples={"rate": {MAILRAFT: [3.0], "etcd": [2.0]}, "wait": {"nats": [1.0]}},
+    )
+    assert "Systems: mailraft 1; etcd 2." in report.section([RATE], results, "make bench")
+
+
 def test_report_is_complete() -> None:
     """The report lists the peers with their versions, the costs per unit and the failed calls."""
     results = Results(
