@@ -21,6 +21,7 @@ from mailraft.objects.s3 import BucketDeniedError, BucketUnavailableError
 from mailraft.v1 import cluster_pb2
 from memory_bucket import MemoryBucket
 from site_builder import InProcessSite
+from three_nodes import wait_until
 
 pytestmark = pytest.mark.slow
 
@@ -174,4 +175,6 @@ async def test_move_outage_and_recall(site: ColdSite) -> None:
     assert "recalled bodies=3" in await site.run("cold recall --wait")
     assert (await site.run_json("cold status"))["cold_bodies"] == 0
     await site.wait_for("cold status", "OFF")
-    assert not site.objects
+    assert all("/claims/" in name for name in list(site.objects))
+    # A claim must outlast the packs, so its markers are removed only after the last one has gone.
+    await wait_until(lambda: not site.objects, DEADLINE_S)
