@@ -220,17 +220,26 @@ async def test_pruning_finds_its_rows_in_the_cache(tmp_path, monkeypatch):
         prefetcher = pruning_prefetch.PruningPrefetcher(
             cluster.store(), node._runtime.replicas, Throttle(node.budget)
         )
-        batches = []
+        # Records are counted, because a round loads several batches on a busy machine.
+        record_counts = []
+        load_records = pruning_prefetch._load_records
+
+        def load_and_count(*arguments):
+            loaded = load_records(*arguments)
+            record_counts[-1] += len(loaded)
+            return loaded
+
+        monkeypatch.setattr(pruning_prefetch, "_load_records", load_and_count)
         read_bytes = 0
         while any(ownership.read_split(each.view).phase for each in node.replicas()):
-            batches.append(0)
+            record_counts.append(0)
             while await prefetcher.run_round():
-                batches[-1] += 1
+                pass
             before = count_read_bytes()
             await keeper.run_round()
             read_bytes += count_read_bytes() - before
-        assert batches[0] == 4
-        assert sum(batches) == 7
+        assert record_counts[0] == 4 * 50
+        assert sum(record_counts) == 301  # The account counts as a record too.
         assert read_bytes < 300 * 100
 
 
