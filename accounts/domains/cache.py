@@ -83,14 +83,17 @@ class DomainCache:
         required_s = self._now() - self._max_age_s
         # A refresh that is in progress may have started too early, so a second one may follow.
         while self._refresh is not None or self._started_s <= required_s:
+            if self.failure is not None and self.is_loaded:
+                await self._wait_for_recovery()
+                break
             refresh = self._refresh or self._start_refresh()
             started_s = self._started_s
-            if self.failure is not None and self.is_loaded:
-                # A short wait notices a recovery, and a long one would delay all mail.
-                await asyncio.wait([refresh], timeout=max(0, started_s + MAX_AGE_S - self._now()))
-                break
             await asyncio.shield(refresh)
-            if started_s >= required_s or self.failure is not None:
+            if started_s >= required_s:
+                break
+            if self.failure is not None:
+                # This failure can be seconds older than the call, and the shard may be back by now.
+                await self._wait_for_recovery()
                 break
         if self.failure is not None and not self.is_loaded:
             raise self.failure.with_traceback(None)
@@ -100,6 +103,13 @@ class DomainCache:
         """Cancel the refresh that is in progress."""
         if self._refresh is not None:
             self._refresh.cancel()
+
+    async def _wait_for_recovery(self) -> None:
+        """Wait briefly for a refresh after a failure, because a long wait would delay all mail."""
+        refresh = self._refresh or self._start_refresh()
+        limit_s = MAX_AGE_S if self.is_loaded else READ_DEADLINE_S
+        remaining_s = self._started_s + limit_s - self._now()
+        await asyncio.wait([refresh], timeout=max(0, remaining_s))
 
     def _start_refresh(self) -> asyncio.Task[None]:
         self._started_s = self._now()

@@ -114,6 +114,48 @@ async def test_one_replica_is_enough_to_load_the_domains(client, monkeypatch):
     assert (await DomainCache(client).read()).is_hosted("a.example")
 
 
+async def join_failing_refresh(client, monkeypatch, domains, get_account):
+    """Read the table while an earlier refresh fails, and serve later reads with `get_account`."""
+    is_last_attempt = asyncio.Event()
+    may_fail = asyncio.Event()
+
+    async def fail(_account_id, *, consistency, **_options):
+        if consistency is Consistency.SESSION:
+            is_last_attempt.set()
+            await may_fail.wait()
+        raise errors.UnavailableError("the shard is down")
+
+    monkeypatch.setattr(client, "get_account", fail)
+    earlier = asyncio.create_task(domains.read())
+    await is_last_attempt.wait()
+    monkeypatch.setattr(client, "get_account", get_account)
+    asyncio.get_running_loop().call_soon(may_fail.set)
+    try:
+        return await domains.read()
+    finally:
+        domains.close()
+        await asyncio.gather(earlier, return_exceptions=True)
+
+
+async def test_a_failure_that_precedes_a_read_does_not_fail_it(client, monkeypatch):
+    """A gateway that has started before the nodes serves the first call after their start."""
+    domains = DomainCache(client)
+    table = await join_failing_refresh(client, monkeypatch, domains, client.get_account)
+    assert table.is_hosted("a.example")
+    assert domains.failure is None
+
+
+async def test_the_wait_for_a_second_refresh_is_bounded(client, monkeypatch):
+    """A read reports the outage if the refresh that follows the failed one does not finish."""
+
+    async def hang(*_arguments, **_options):
+        await asyncio.Event().wait()
+
+    monkeypatch.setattr(cache, "READ_DEADLINE_S", 0.05)
+    with pytest.raises(errors.UnavailableError, match="the shard is down"):
+        await join_failing_refresh(client, monkeypatch, DomainCache(client), hang)
+
+
 async def test_stored_formats_and_a_damaged_record(client):
     """Unknown fields are ignored, and damage suspends only the affected domain."""
     contents = {
