@@ -43,7 +43,7 @@ from google.protobuf.message import Message
 
 from mailraft.wire import errors
 
-LEVEL = 7  # This is the highest level that this release supports.
+LEVEL = 8  # This is the highest level that this release supports.
 FIRST = 1  # This level applies where none is recorded.
 # Nodes know the cluster's undelete window, and commands carry it.
 UNDELETE_WINDOW = 2
@@ -169,7 +169,7 @@ SPLIT_DELIVERY = 7
 PARSER_VERSION_4 = 7
 # This table maps each feature level to the release that introduced it.
 VERSIONS = MappingProxyType(
-    {1: "0.2.0", 2: "0.3.0", 3: "0.4.0", 4: "0.5.0", 5: "0.6.0", 6: "0.7.0", 7: "0.8.0"}
+    {1: "0.2.0", 2: "0.3.0", 3: "0.4.0", 4: "0.5.0", 5: "0.6.0", 6: "0.7.0", 7: "0.8.0", 8: "0.9.0"}
 )
 
 # A node sends its feature level under this key in the response to a Hello.
