@@ -6,13 +6,15 @@ accumulate in a saturated process, and Linux accepts only about 280 such writes.
 thread waits, and hands over one operation per iteration. The responses to the process's own calls
 then arrive seconds late, although the servers have sent them in time.
 
-The socket is private to grpcio, so nothing is done with an untested version.
+The socket is private to grpcio, and an application chooses its own version of that. The socket is
+therefore recognized by its properties, and a warning is logged if it lacks one of them.
 """
 
 from __future__ import annotations
 
 import asyncio
 import gc
+import logging
 import socket
 import threading
 from contextlib import suppress
@@ -20,15 +22,14 @@ from typing import Final
 
 import grpc
 
-# This module and the polled server use private parts of grpcio, which any release may change.
-# CONTRIBUTING.md names the tests that a version must pass before it is added here.
-TESTED_GRPCIO_VERSIONS = frozenset({"1.85.1"})
+log = logging.getLogger(__name__)
 
 # A call completes up to three operations, so the socket is far from full after this many calls.
 CALLS_PER_TRIM: Final = 16
 # One byte would wake the event loop. The others allow for loops in other threads, which read too.
 BYTES_KEPT: Final = 32
 _PEEK_BYTES: Final = 4_096
+_WAKEUP_BYTE: Final = b"1"
 
 
 class WakeupSocket:
@@ -36,6 +37,7 @@ class WakeupSocket:
 
     def __init__(self) -> None:
         self._socket: socket.socket | None = None
+        self._is_disabled = False
         self._calls = 0
         self._trim_lock = threading.Lock()
 
@@ -45,27 +47,51 @@ class WakeupSocket:
         grpcio replaces the socket if all of its channels were closed in the meantime.
         """
         is_known = self._socket is not None and self._socket.fileno() >= 0
-        if is_known or grpc.__version__ not in TESTED_GRPCIO_VERSIONS:
+        if is_known or self._is_disabled:
             return
         try:
             loop = asyncio.get_running_loop()
         except RuntimeError:
             return
-        for each in gc.get_referrers(loop):
-            if type(each).__name__ == "_BoundEventLoop" and each.read_socket.fileno() >= 0:
-                self._socket = each.read_socket
+        sockets = map(_get_read_socket, gc.get_referrers(loop))
+        self._socket = next(filter(None, sockets), None)
+        if self._socket is None:
+            self._disable("was not found, because grpcio has changed or gc.freeze() hides it")
 
     def record_call(self) -> None:
         """Count a call or a streamed message, and now and then discard the surplus bytes."""
         self._calls += 1
-        if self._calls < CALLS_PER_TRIM or self._socket is None:
+        reader = self._socket
+        if self._calls < CALLS_PER_TRIM or reader is None:
             return
         self._calls = 0
         with self._trim_lock, suppress(OSError):  # The socket may be empty or closed.
-            waiting = self._socket.recv(_PEEK_BYTES, socket.MSG_PEEK)
+            waiting = reader.recv(_PEEK_BYTES, socket.MSG_PEEK)
             surplus = len(waiting) - BYTES_KEPT
-            if surplus > 0:
-                self._socket.recv(surplus)
+            if waiting.strip(_WAKEUP_BYTE):
+                self._disable("carries data that must not be discarded")
+            elif surplus > 0:
+                reader.recv(surplus)
+
+    def _disable(self, reason: str) -> None:
+        self._socket = None
+        self._is_disabled = True
+        log.warning(
+            "responses may arrive seconds late while this process is saturated: "
+            "the wake-up socket of grpcio %s %s",
+            grpc.__version__,
+            reason,
+        )
+
+
+def _get_read_socket(owner: object) -> socket.socket | None:
+    """Return the open, non-blocking socket of an object of grpcio that refers to an event loop."""
+    if not str(type(owner).__module__).startswith("grpc."):
+        return None
+    reader = getattr(owner, "read_socket", None)
+    if not isinstance(reader, socket.socket) or reader.fileno() < 0 or reader.getblocking():
+        return None
+    return reader
 
 
 wakeup_socket: Final = WakeupSocket()

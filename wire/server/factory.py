@@ -7,10 +7,13 @@ import logging
 import grpc
 
 from mailraft.wire.credentials import Options
-from mailraft.wire.grpc_wakeups import TESTED_GRPCIO_VERSIONS
+from mailraft.wire.grpc_wakeups import wakeup_socket
 from mailraft.wire.server.interceptor import Interceptor
 
 log = logging.getLogger(__name__)
+
+# The polled server uses private parts of grpcio, so the extra `router` pins this version.
+TESTED_GRPCIO_VERSIONS = frozenset({"1.85.1"})
 
 # This is the setting `polled_server`, which applies to the whole process.
 is_polling_enabled = True
@@ -20,8 +23,11 @@ def create_server(options: Options, interceptor: Interceptor) -> grpc.aio.Server
     """Create the polled server if it may be used, and that of grpc.aio otherwise."""
     reason = _find_fallback_reason()
     if reason:
-        log.info("serving gRPC with grpc.aio, because %s", reason)
-        return grpc.aio.server(options=options, interceptors=[interceptor])
+        level = logging.WARNING if is_polling_enabled else logging.INFO
+        log.log(level, "serving gRPC with grpc.aio, because %s", reason)
+        server = grpc.aio.server(options=options, interceptors=[interceptor])
+        wakeup_socket.find()  # It cannot be found after the process has called gc.freeze().
+        return server
     # Even the import could fail with an untested version.
     from mailraft.wire.server.polled import PolledServer  # noqa: PLC0415
 

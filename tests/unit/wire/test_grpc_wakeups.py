@@ -58,10 +58,39 @@ def test_trimming_leaves_bytes_that_wake_the_event_loop():
         wakeups.record_call()  # A closed socket causes no error.
 
 
-async def test_an_untested_version_of_grpcio_is_left_alone(monkeypatch):
-    """Another version might need each of the bytes."""
+async def test_the_socket_is_found_with_any_version_of_grpcio(monkeypatch):
+    """An application that uses the client chooses the version."""
     async with fake_cluster(1, 1):
-        monkeypatch.setattr(grpc_wakeups, "grpc", SimpleNamespace(__version__="0.0.1"))
+        monkeypatch.setattr(grpc_wakeups, "grpc", SimpleNamespace(__version__="1.999.0"))
         wakeups = WakeupSocket()
         wakeups.find()
-        assert wakeups._socket is None
+        assert wakeups._socket is not None
+
+
+async def test_a_missing_socket_is_reported_once(monkeypatch, caplog):
+    """The socket of an application is not mistaken for that of grpcio."""
+    with socket.socket() as foreign:
+        foreign.setblocking(False)
+        heap = SimpleNamespace(get_referrers=lambda _: [SimpleNamespace(read_socket=foreign)])
+        monkeypatch.setattr(grpc_wakeups, "gc", heap)
+        wakeups = WakeupSocket()
+        wakeups.find()
+        wakeups.find()
+    [record] = caplog.records
+    assert record.levelname == "WARNING"
+    assert "was not found" in record.message
+
+
+def test_a_socket_with_other_data_is_reported_and_left_alone(caplog):
+    """A later grpcio might give the bytes a meaning."""
+    reader, writer = socket.socketpair()
+    with reader, writer:
+        reader.setblocking(False)
+        wakeups = WakeupSocket()
+        wakeups._socket = reader
+        writer.send(b"121" * 50)
+        for _ in range(2 * CALLS_PER_TRIM):
+            wakeups.record_call()
+        assert count_bytes(reader) == 150
+    [record] = caplog.records
+    assert "must not be discarded" in record.message

@@ -369,6 +369,7 @@ async def test_the_choice_is_logged(monkeypatch, caplog, implementation, is_test
         server = create_server()
     await server.stop(None)
     assert message in caplog.text
+    assert ("WARNING" in caplog.text) == (not is_tested)
     assert isinstance(server, polled.PolledServer) == ("grpc.aio" not in message)
 
 
