@@ -15,6 +15,7 @@ from mailraft.cluster.doctor.health import check_cluster
 from mailraft.cluster.doctor.host import DiagnosedHost
 from mailraft.cluster.doctor.jmap import check_jmap
 from mailraft.cluster.doctor.name_service import check_dns
+from mailraft.cluster.doctor.packages import check_packages
 from mailraft.cluster.doctor.ports import check_ports
 from mailraft.cluster.doctor.postfix import check_postfix
 from mailraft.cluster.doctor.processes import check_processes
@@ -30,6 +31,7 @@ Check = Callable[[DiagnosedHost], Iterator[Finding]]
 
 CHECKS: Mapping[str, Check] = {
     "settings": check_settings,
+    "packages": check_packages,
     "certificates": check_certificates,
     "clock": check_clock,
     "disks": check_disks,

@@ -39,6 +39,7 @@ from mailraft.cluster.process.settings import (
 from mailraft.cluster.process.settings.fields import find_missing_web_module, require_extra
 from mailraft.common import file_status
 from mailraft.common.extras import format_install_command
+from mailraft.common.pins import list_pinned_packages
 from mailraft.router.core.placeholder_map import make_placeholder_map
 from mailraft.v1 import cluster_pb2
 from mailraft.wire import tracing
@@ -401,6 +402,7 @@ async def _serve(
     Exceptions of the types in `expected_errors` during startup are reported as one line, without a
     traceback.
     """
+    _warn_of_untested_packages()
     _raise_open_file_limit()
     if isinstance(settings, ServerSettings | GatewaySettings):
         server_factory.is_polling_enabled = settings.polled_server
@@ -438,6 +440,12 @@ async def _serve(
     if isinstance(failure, ClusterError):
         raise failure
     return ExitCode.OK if stopped and failure is None else ExitCode.FAILED
+
+
+def _warn_of_untested_packages() -> None:
+    for package in list_pinned_packages():
+        if not package.is_tested:
+            log.warning(package.describe_mismatch(), fix=format_install_command(package.extra))
 
 
 def _raise_open_file_limit() -> None:

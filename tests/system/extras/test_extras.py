@@ -20,13 +20,13 @@ from tests.system.load_test.installation import build_wheel
 from local_up import log_in
 from lock_entries import LDAP_HEADERS, has_headers
 from login_hook import HOOK_PASSWORD, SHARED_SECRET, run_hook
-from lowest_versions import DEVELOPMENT_EXTRAS
 from mailraft.cluster.cli import COMMANDS
 from mailraft.cluster.local import ports
 from mailraft.cluster.local.cluster import LocalCluster, LocalOptions
 from mailraft.cluster.ops.certs import web_key
 from s3_providers import run_s3_server
 from seaweedfs import BUCKET
+from version_ranges import DEVELOPMENT_EXTRAS
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300), pytest.mark.asyncio(loop_scope="module")]
 
