@@ -1,9 +1,8 @@
 """Implements backend.Backend with RocksDB.
 
-Only this module, options.py and forced_collection.py use rocksdict. get_many(), flush(), compact()
-and collect_garbage() release the GIL. All other calls hold it, even while they wait for the disk on
-another thread. Of those, suspend_compactions() and copy_to() sync files, so only the repair of
-damage and a forced recovery may use them.
+Only this module and options.py use rocksdict. get_many(), flush() and the compactions release the
+GIL. All other calls hold it, even while they wait for the disk on another thread. Of those,
+copy_to() and each change of an option sync files, so they must stay rare.
 
 rocksdict raises a bare Exception with RocksDB's status as its text.
 """
@@ -53,7 +52,6 @@ from mailraft.node.engine.errors import (
 from mailraft.node.engine.file_layout import LAST_KEY, FileLayout, parse_layout
 from mailraft.node.engine.files import compaction_inputs
 from mailraft.node.engine.files.data_directory import check_manifest
-from mailraft.node.engine.forced_collection import force_collection
 from mailraft.node.engine.keys import BODY
 from mailraft.node.engine.options import (
     BLOB_CACHE_BYTES,
@@ -646,32 +644,28 @@ def _compact(
     end: bytes | None = None,
 ) -> None:
     """Compact a column family or a key range without the GIL, alongside other compactions."""
-    family.compact_range(start, end, _build_compact_options(last_level))
-
-
-def _compact_with_collection(bodies: Rdict, age_cutoff: float) -> None:
-    """Compact the body column family, and rewrite this share of its blob files, oldest first."""
-    options = _build_compact_options(BottommostLevelCompaction.force_optimized())
-    if force_collection(options, age_cutoff):
-        bodies.compact_range(None, None, options)
-        return
-    bodies.set_options(
-        {
-            "enable_blob_garbage_collection": "true",
-            "blob_garbage_collection_age_cutoff": f"{age_cutoff:.9f}",
-        }
-    )
-    try:
-        bodies.compact_range(None, None, options)
-    finally:
-        bodies.set_options({"enable_blob_garbage_collection": "false"})
-
-
-def _build_compact_options(last_level: BottommostLevelCompaction) -> CompactOptions:
     options = CompactOptions()
     options.set_exclusive_manual_compaction(False)
     options.set_bottommost_level_compaction(last_level)
-    return options
+    family.compact_range(start, end, options)
+
+
+def _compact_with_collection(bodies: Rdict, age_cutoff: float) -> None:
+    """Compact the body column family, and rewrite this share of its blob files, oldest first.
+
+    rocksdict cannot enable the collection for one compaction. Each change of the options holds
+    the GIL for three syncs.
+    """
+    collecting = {
+        "enable_blob_garbage_collection": "true",
+        "blob_garbage_collection_age_cutoff": f"{age_cutoff:.9f}",
+    }
+    try:
+        # RocksDB applies the options even if it then fails to save them.
+        bodies.set_options(collecting)
+        _compact(bodies, BottommostLevelCompaction.force_optimized())
+    finally:
+        bodies.set_options({"enable_blob_garbage_collection": "false"})
 
 
 def _allocated_bytes(path: Path) -> int:

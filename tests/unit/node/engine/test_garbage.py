@@ -14,7 +14,7 @@ import pytest
 
 from engine_machines import GROUP, INITIAL_CONFIGURATION, REPLICA, append, apply, command
 from mailraft.node.common.interfaces import CompactLog, DeleteBody, LogBase
-from mailraft.node.engine import forced_collection, keys, rocks
+from mailraft.node.engine import keys, rocks
 from mailraft.node.engine.backend import DiskUsage
 from mailraft.node.engine.options import KIB, MIB, StoreOptions
 from mailraft.node.engine.store import NodeStore
@@ -186,16 +186,9 @@ def test_blob_files_are_rewritten_only_during_a_collection_step(store: NodeStore
     assert blobs(store) == before
 
 
-@pytest.mark.parametrize("is_recognized", [True, False])
-def test_a_step_changes_an_option_only_with_an_unknown_build(
-    store: NodeStore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, *, is_recognized: bool
-) -> None:
-    """Both methods rewrite only the oldest files. A changed option would stop the event loop."""
-    if not is_recognized:
-        monkeypatch.setattr(forced_collection, "_POLICY_DEFAULT", 7)
+def test_a_step_rewrites_only_the_oldest_files(store: NodeStore) -> None:
+    """The extra space that a step needs is bounded."""
     delete(store, *INDEXES[::2])
     before = sorted(blobs(store))
-    options_files = set(tmp_path.glob("db/OPTIONS-*"))
     assert store.collect_garbage(SHARE)
     assert sorted(before - blobs(store).keys()) == before[: rocks.FILES_PER_STEP]
-    assert (set(tmp_path.glob("db/OPTIONS-*")) == options_files) == is_recognized
