@@ -945,6 +945,8 @@ class NodeServer:
         if action == "update_account" and level >= feature_levels.PUSH_SUBSCRIPTIONS:
             update = command.update_account
             update.end_push_subscriptions = update.HasField("disabled")
+        if action == "update_account" and level >= feature_levels.LOGIN_REVOCATION:
+            command.update_account.revoke_logins = command.update_account.HasField("disabled")
         command.record_marks = level >= feature_levels.JMAP
         # The native core leaves a command with this field to Python, so plain appends omit it.
         changes_documents = action == "write_documents" or bool(command.append.document_changes)

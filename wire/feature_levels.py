@@ -167,6 +167,8 @@ PUSH_SUBSCRIPTIONS = 7
 SPLIT_DELIVERY = 7
 # The metadata of a message names the fields of the envelope that its header repeats.
 PARSER_VERSION_4 = 7
+# The logins of a disabled account stay revoked after it is enabled again.
+LOGIN_REVOCATION = 8
 # This table maps each feature level to the release that introduced it.
 VERSIONS = MappingProxyType(
     {1: "0.2.0", 2: "0.3.0", 3: "0.4.0", 4: "0.5.0", 5: "0.6.0", 6: "0.7.0", 7: "0.8.0", 8: "0.9.0"}
@@ -200,6 +202,8 @@ GATED: Mapping[str, int] = MappingProxyType(
         "mailraft.internal.v1.UploadRecord.uploader": SHARING,
         "mailraft.internal.v1.UpdateAccount.end_web_sessions": WEB_SESSIONS,
         "mailraft.internal.v1.UpdateAccount.end_push_subscriptions": PUSH_SUBSCRIPTIONS,
+        "mailraft.internal.v1.UpdateAccount.revoke_logins": LOGIN_REVOCATION,
+        "mailraft.internal.v1.LastLoginRecord.disabled_modseq": LOGIN_REVOCATION,
         "mailraft.v1.Settings.leader_zones": LEADER_ZONES,
         "mailraft.v1.LevelPolicy.leader_zones": LEADER_ZONES,
         "mailraft.v1.Settings.election_timeout_ms": ELECTION_TIMEOUT,

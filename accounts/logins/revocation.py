@@ -1,15 +1,18 @@
-"""Waits until the gateways have closed the connections whose login is no longer valid."""
+"""Decides whether a login is revoked, and waits until the gateways have closed its connections."""
 
 from __future__ import annotations
 
+import math
 from typing import Final, NamedTuple
 
 from mailraft.accounts.logins.gateway_sessions import query_gateways
 from mailraft.client import AsyncClient
-from mailraft.v1 import session_pb2
+from mailraft.v1 import login_pb2, session_pb2
 from mailraft.wire import errors
 
 TIMEOUT_S: Final = 5.0
+ACCOUNT_DISABLED: Final = "The account was disabled"
+PASSWORD_REVOKED: Final = "The password was changed or revoked"  # noqa: S105 - not a password
 
 
 class RevocationResult(NamedTuple):
@@ -17,6 +20,20 @@ class RevocationResult(NamedTuple):
 
     confirmed: bool
     warnings: list[str]
+
+
+def find_revocation(
+    state: login_pb2.GetLoginStateResponse, modseq: int, password_name: str | None
+) -> str | None:
+    """Return why a login at the account's MODSEQ `modseq` is revoked, or None if it is valid.
+
+    `password_name` is None if the login has not used a password of this account in the store.
+    """
+    if state.disabled or state.disabled_modseq > modseq:
+        return ACCOUNT_DISABLED
+    if password_name is not None and state.password_modseqs.get(password_name, math.inf) > modseq:
+        return PASSWORD_REVOKED
+    return None
 
 
 async def confirm_revocation(

@@ -13,6 +13,7 @@ from mailraft.client.ids import request_ids
 from mailraft.client.options import ReadArgs, WriteArgs
 from mailraft.client.sync.base import ClientBase
 from mailraft.v1 import account_pb2, address_delivery_pb2, identity_pb2
+from mailraft.wire import errors
 
 # The gateway delays the refusal of a login, and may have to wait for a login back end.
 LOGIN_DEADLINE_S: Final = 30.0
@@ -47,13 +48,19 @@ class IdentityCalls(ClientBase):
         self._session.observe(response.user.principal.account_id, response.user.state)
         return response
 
-    def resolve_user(self, name: str, *, deadline_s: float = LOGIN_DEADLINE_S) -> identity_pb2.User:
+    def resolve_user(
+        self, name: str, *, login_state: str | None = None, deadline_s: float = LOGIN_DEADLINE_S
+    ) -> identity_pb2.User:
         """Return the principal, sender addresses and shares of a user, without a password.
 
-        Raises AccountNotFoundError, or LoginFailedError if the user may not log in.
+        Raises AccountNotFoundError, or LoginFailedError if the user may not log in. With the
+        `login_state` that log_in has returned, a revoked login also raises LoginFailedError, and a
+        gateway that is too old to check it causes UnimplementedError.
         """
-        request = identity_pb2.ResolveUserRequest(name=name)
+        request = identity_pb2.ResolveUserRequest(name=name, login_state=login_state)
         response: identity_pb2.ResolveUserResponse = self._send(request, deadline_s)
+        if login_state is not None and not response.login_checked:
+            raise errors.UnimplementedError("a gateway before 0.9.0 cannot check a login")
         self._session.observe(response.user.principal.account_id, response.user.state)
         return response.user
 

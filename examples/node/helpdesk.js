@@ -59,10 +59,11 @@ function exitWithError(error) {
   process.exit(1);
 }
 
-// A login has no session on the server, so the service must notice a disabled agent or changed groups.
-async function refreshPrincipal() {
-  const { user } = await retry(api.resolveUser, { name: principal.accountId });
-  if (user.principal.incarnation !== principal.incarnation) throw new Error("The account was replaced.");
+// A login has no session on the server, so the service must notice a revoked login or changed groups.
+async function refreshPrincipal({ loginState, externalPassword }, credentials) {
+  const { user, loginChecked } = await retry(api.resolveUser, { name: principal.accountId, loginState });
+  if (!loginChecked) throw new Error("The gateway is too old to check the login.");
+  if (externalPassword) await retry(api.logIn, credentials);
   principal = user.principal;
 }
 
@@ -103,13 +104,13 @@ const commands = {
   async login(argument) {
     if (principal) throw new Error("You are already logged in.");
     const [name, password] = splitFirstWord(argument);
-    const { user } = await retry(api.logIn, { name, password });
+    const { user, ...login } = await retry(api.logIn, { name, password });
     if (!user.shares.some((share) => share.accountId === accountId)) {
       throw new Error(user.incomplete ? "Try again later." : `You have no access to ${accountId}.`);
     }
     principal = user.principal;
     print(`logged in as ${principal.accountId}`);
-    setInterval(() => refreshPrincipal().catch(exitWithError), 120_000);
+    setInterval(() => refreshPrincipal(login, { name, password }).catch(exitWithError), 120_000);
     followNewMail().catch(exitWithError);
   },
   inbox: () => listThreads({ mailboxRole: "MAILBOX_ROLE_INBOX" }),

@@ -15,6 +15,7 @@ from typing import Literal, NamedTuple
 from mailraft.accounts.addresses.directory import UnusableNameError
 from mailraft.accounts.addresses.resolver import AddressResolver
 from mailraft.accounts.domains.stages import read_is_served_here
+from mailraft.accounts.logins.revocation import find_revocation
 from mailraft.accounts.shares.received import ShareFinder
 from mailraft.client import AsyncClient, Consistency
 from mailraft.gateway.auth.accounts import provide_account
@@ -323,6 +324,25 @@ class LoginManager:
         await self.groups.refresh(account.account_id, account.incarnation)
         await self._check_has_moved(account.account_id)
         return self._admit(account)
+
+    async def is_revoked(self, user: AuthenticatedUser, scope: AccountScope = ALL) -> bool:
+        """Return whether an earlier login has become invalid, without asking external back ends."""
+        if user.account_id not in scope or 0 < user.expire_time_ms <= time.time() * 1000:
+            return True
+        if master := user.master:
+            if master.account_id not in self._master_ids:
+                return True
+            if await self.is_revoked(master, scope):
+                return True
+        await self._addresses.read_table()
+        if self._addresses.table.is_account_suspended(user.account_id):
+            return True
+        client = self._client.for_incarnation(user.account_id, user.incarnation)
+        try:
+            state = await client.get_login_state(user.account_id)
+        except errors.AccountNotFoundError:
+            return True
+        return find_revocation(state, user.modseq, user.password_name) is not None
 
     async def _check_has_moved(self, account_id: str) -> None:
         """Raise AccountDisabledError while an old server assigns the UIDs of an account."""

@@ -23,6 +23,7 @@ from mailraft.gateway.auth.logins import (
 )
 from mailraft.gateway.auth.throttle import FAILURE_DECAY_S
 from mailraft.gateway.grpc.calls import GatewayCall
+from mailraft.gateway.grpc.login_states import decode_login_state, encode_login_state
 from mailraft.gateway.grpc.validation import check_size
 from mailraft.gateway.mailboxes.defaults import create_default_mailboxes
 from mailraft.v1 import identity_pb2 as pb
@@ -61,24 +62,49 @@ class IdentityServicer:
         service = CallingService(str(call.caller or "service"), call.scope)
         with _convert_refusals():
             user = await self._logins.log_in(credentials, peer, LISTENER, service)
-        if self._default_mailboxes:
-            client = self._client.for_incarnation(user.account_id, user.incarnation)
-            await create_default_mailboxes(client, user.account_id)
+        await self._provide_mailboxes(user)
+        is_external = (user.master or user).password_name is None
         return pb.LogInResponse(
             user=await self._describe(user, call),
             password_name=user.password_name or "",
             master_account_id=user.master.account_id if user.master else "",
+            login_state=encode_login_state(user),
+            external_password=is_external and credentials.kind is SecretKind.PASSWORD,
         )
 
     async def ResolveUser(  # noqa: N802
         self, request: pb.ResolveUserRequest, call: GatewayCall
     ) -> pb.ResolveUserResponse:
-        """Return the user who has a name."""
+        """Return the user who has a name, unless the request names a login that is revoked."""
         if not request.name:
             raise errors.BadFieldError(fields={"name": "must not be empty"})
+        name = _parse_name(request.name)
+        is_refresh = request.HasField("login_state")
         with _convert_refusals():
-            user = await self._logins.resolve(_parse_name(request.name), call.scope)
-        return pb.ResolveUserResponse(user=await self._describe(user, call))
+            if is_refresh:
+                user = await self._refresh(name, decode_login_state(request.login_state), call)
+            else:
+                user = await self._logins.resolve(name, call.scope)
+                await self._provide_mailboxes(user)
+        described = await self._describe(user, call)
+        return pb.ResolveUserResponse(user=described, login_checked=is_refresh)
+
+    async def _refresh(
+        self, name: str, login: AuthenticatedUser, call: GatewayCall
+    ) -> AuthenticatedUser:
+        # The check comes first, because resolving would recreate a deleted user of a back end.
+        if not await self._logins.is_revoked(login, call.scope):
+            user = await self._logins.resolve(name, call.scope)
+            if (user.account_id, user.incarnation) == (login.account_id, login.incarnation):
+                return user
+        raise errors.LoginFailedError(
+            "the login has expired or was revoked", metadata={"revoked": "true"}
+        )
+
+    async def _provide_mailboxes(self, user: AuthenticatedUser) -> None:
+        if self._default_mailboxes:
+            client = self._client.for_incarnation(user.account_id, user.incarnation)
+            await create_default_mailboxes(client, user.account_id)
 
     async def _describe(self, user: AuthenticatedUser, call: GatewayCall) -> pb.User:
         reader = ProfileReader(

@@ -129,7 +129,9 @@ class JmapLogins:
                 login.end()  # The name now belongs to another account.
             if login is None or login.ended.is_set():
                 login = await self._start(user, credentials, client, digest)
-            is_watched = (user.master or user).password_name is not None
+            # The monitor knows only the first login, which another back end may have verified.
+            first = login.authenticated
+            is_watched = (first.master or first).password_name is not None
             login.valid_until_s = math.inf if is_watched else time.monotonic() + EXTERNAL_VALID_S
             return login
 

@@ -1,6 +1,6 @@
 """The special-use mailboxes that an account gets at its first login or filtered delivery.
 
-Only logins over IMAP, JMAP and the API create them.
+Only logins over IMAP, JMAP and the API create them. ResolveUser counts as a login.
 """
 
 from __future__ import annotations

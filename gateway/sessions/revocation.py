@@ -8,12 +8,12 @@ on the account reports each later change that could invalidate the login.
 from __future__ import annotations
 
 import asyncio
-import math
 import time
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from typing import Final
 
+from mailraft.accounts.logins.revocation import find_revocation
 from mailraft.client import AsyncClient, MailraftError, errors, get_incarnation
 from mailraft.common.background import BackgroundTask, OnFailure
 from mailraft.gateway.auth.logins import AuthenticatedUser
@@ -22,9 +22,6 @@ from mailraft.gateway.sessions.registry import ClientSession
 from mailraft.v1 import change_pb2, common_pb2, login_pb2
 from mailraft.wire import tokens
 from mailraft.wire.caches import BudgetedLruCache
-
-ACCOUNT_DISABLED: Final = "The account was disabled"
-PASSWORD_REVOKED: Final = "The password was changed or revoked"  # noqa: S105 - not a password
 
 RETRY_S: Final = 1.0
 CONCURRENT_READS_MAX: Final = 16
@@ -61,12 +58,8 @@ class _MonitoredAccount:
         for session, login in self.logins.items():
             if login.modseq > modseq:  # The login was verified after this state was read.
                 continue
-            if state.disabled:
-                session.end(ACCOUNT_DISABLED)
-            elif login.password_name is not None and (
-                state.password_modseqs.get(login.password_name, math.inf) > login.modseq
-            ):
-                session.end(PASSWORD_REVOKED)
+            if reason := find_revocation(state, login.modseq, login.password_name):
+                session.end(reason)
 
 
 class RevocationMonitor:

@@ -10,6 +10,7 @@ import socket
 from collections.abc import Iterable, Iterator, Sequence
 
 from mailraft.accounts.domains.table import DomainTable
+from mailraft.accounts.logins.revocation import ACCOUNT_DISABLED
 from mailraft.client import AsyncClient
 from mailraft.common.process_tasks import start_task
 from mailraft.gateway.auth.groups import GroupSynchronizer
@@ -18,7 +19,7 @@ from mailraft.gateway.sessions.channel import RelayChannel
 from mailraft.gateway.sessions.last_login import LastLoginReporter
 from mailraft.gateway.sessions.queries import QueryExecutor
 from mailraft.gateway.sessions.registry import SessionRegistry
-from mailraft.gateway.sessions.revocation import ACCOUNT_DISABLED, RevocationMonitor
+from mailraft.gateway.sessions.revocation import RevocationMonitor
 from mailraft.v1 import session_pb2
 from mailraft.wire import feature_levels, limits
 

@@ -7,6 +7,7 @@ from typing import Final
 
 from mailraft.accounts.domains.cache import DomainCache
 from mailraft.accounts.domains.table import AddressOverrides
+from mailraft.accounts.logins.revocation import find_revocation
 from mailraft.client import AsyncClient, errors
 from mailraft.gateway.auth.authenticator import (
     Accepted,
@@ -89,9 +90,8 @@ class WebLogins:
             state = await view.get_login_state(login.account_id)
         except errors.AccountNotFoundError:
             return True
-        if "" not in state.password_modseqs:
-            return state.disabled or not login.has_external_password
-        return state.disabled or state.password_modseqs[""] > login.modseq
+        is_external = login.has_external_password and "" not in state.password_modseqs
+        return find_revocation(state, login.modseq, None if is_external else "") is not None
 
     async def is_revoked_externally(self, login: SessionLogin, peer: str) -> bool:
         """Return whether LDAP or the hook now rejects the password. Raises BackendUnavailableError.

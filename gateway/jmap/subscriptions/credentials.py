@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import hashlib
-import math
 from typing import Final, Literal, NamedTuple
 
+from mailraft.accounts.logins.revocation import find_revocation
 from mailraft.gateway.auth.authenticator import SecretKind
 from mailraft.gateway.auth.logins import AuthenticatedUser, LoginCredentials
 from mailraft.v1 import login_pb2
@@ -46,11 +46,10 @@ class PushCredential(NamedTuple):
 
     def is_revoked(self, incarnation: str, state: login_pb2.GetLoginStateResponse) -> bool:
         """Return whether the credential no longer gives access to an incarnation of its account."""
-        if state.disabled or incarnation != self.incarnation:
+        if incarnation != self.incarnation:
             return True
-        if self.kind != "stored":
-            return False
-        return state.password_modseqs.get(self.name, math.inf) > self.modseq
+        password_name = self.name if self.kind == "stored" else None
+        return find_revocation(state, self.modseq, password_name) is not None
 
     def compute_expiry_max_ms(self, now_ms: int) -> int:
         """Return the latest time until which a subscription may be created or extended."""

@@ -108,6 +108,8 @@ def update_account(
             _delete_documents(account, WEB_SESSIONS.prefix)
         if command.end_push_subscriptions and command.disabled != record.disabled:
             _delete_documents(account, PUSH_SUBSCRIPTIONS.prefix)
+        if command.revoke_logins and command.disabled != record.disabled:
+            logins.revoke_logins(account)
         record.disabled = command.disabled
     if command.HasField("freeze_ms"):
         record.frozen_until_ms = context.now_ms + command.freeze_ms if command.freeze_ms else 0

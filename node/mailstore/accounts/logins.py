@@ -15,6 +15,7 @@ from mailraft.node.engine import keys
 from mailraft.node.mailstore import rules
 from mailraft.node.mailstore.accounts import name_pointers
 from mailraft.node.mailstore.accounts.account_change import (
+    AccountChange,
     account_key_prefix,
     account_not_found_error,
     open_account,
@@ -82,9 +83,21 @@ def record_login(context: CommandContext, command: command_pb2.Command) -> comma
     if txn.get(keys.account_record(prefix)) is None:
         raise account_not_found_error()
     key, time_ms = keys.last_login(prefix), min(login.time_ms or context.now_ms, context.now_ms)
-    if time_ms > record_pb2.LastLoginRecord.FromString(txn.get(key) or b"").time_ms:
-        txn.put(key, record_pb2.LastLoginRecord(format=rules.FORMAT, time_ms=time_ms))
+    record = record_pb2.LastLoginRecord.FromString(txn.get(key) or b"")
+    if time_ms > record.time_ms:
+        record.format = rules.FORMAT
+        record.time_ms = time_ms
+        txn.put(key, record)
     return _make_reply()
+
+
+def revoke_logins(account: AccountChange) -> None:
+    """Record that all logins before the current change of an account are invalid."""
+    key = keys.last_login(account.prefix)
+    record = record_pb2.LastLoginRecord.FromString(account.txn.get(key) or b"")
+    record.format = rules.FORMAT
+    record.disabled_modseq = account.modseq
+    account.txn.put(key, record)
 
 
 def set_alias(context: CommandContext, command: command_pb2.SetAlias) -> command_pb2.Reply:

@@ -33,6 +33,12 @@ def get_last_login_ms(view: View, account_id: str) -> int:
     return record_pb2.LastLoginRecord.FromString(stored).time_ms if stored else 0
 
 
+def get_disabled_modseq(view: View, account_id: str) -> int:
+    """Return the MODSEQ at which an account was last disabled or enabled, or 0."""
+    stored = view.get(keys.last_login(account_key_prefix(account_id)))
+    return record_pb2.LastLoginRecord.FromString(stored or b"").disabled_modseq
+
+
 def has_alias(view: View, name: str) -> bool:
     return view.get(alias_key(name)) is not None
 

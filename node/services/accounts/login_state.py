@@ -53,6 +53,7 @@ async def GetLoginState(
         served=snapshot.served,
         disabled=queries.get_account(snapshot.view, request.account_id).disabled,
         password_modseqs={name: each.modseq for name, each in passwords},
+        disabled_modseq=logins.get_disabled_modseq(snapshot.view, request.account_id),
     )
 
 

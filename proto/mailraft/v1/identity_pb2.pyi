@@ -217,10 +217,20 @@ class LogInResponse(_message.Message):
     USER_FIELD_NUMBER: _builtins.int
     PASSWORD_NAME_FIELD_NUMBER: _builtins.int
     MASTER_ACCOUNT_ID_FIELD_NUMBER: _builtins.int
+    LOGIN_STATE_FIELD_NUMBER: _builtins.int
+    EXTERNAL_PASSWORD_FIELD_NUMBER: _builtins.int
     password_name: _builtins.str
     """The name of the device password that was used, or else empty."""
     master_account_id: _builtins.str
     """The account of the master user who has logged in as this user, or else empty."""
+    login_state: _builtins.str
+    """An opaque description of this login for ResolveUser. It contains no secret. Keep it where the
+    user cannot change it. It is empty if the gateway is older than 0.9.0.
+    """
+    external_password: _builtins.bool
+    """True if LDAP or the hook has verified the password. Only another LogIn can then detect that the
+    password has changed, or that the user has been removed there.
+    """
     @_builtins.property
     def user(self) -> Global___User: ...
     def __init__(
@@ -229,10 +239,12 @@ class LogInResponse(_message.Message):
         user: Global___User | None = ...,
         password_name: _builtins.str = ...,
         master_account_id: _builtins.str = ...,
+        login_state: _builtins.str = ...,
+        external_password: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["user", b"user"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["master_account_id", b"master_account_id", "password_name", b"password_name", "user", b"user"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["external_password", b"external_password", "login_state", b"login_state", "master_account_id", b"master_account_id", "password_name", b"password_name", "user", b"user"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -243,18 +255,27 @@ class ResolveUserRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     NAME_FIELD_NUMBER: _builtins.int
+    LOGIN_STATE_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """An account ID, an address or an alias in any spelling, or a name that a login back end knows."""
+    login_state: _builtins.str
+    """LogInResponse.login_state of the session that is being refreshed. The call then fails if the
+    login's password in the store has been changed or deleted, if its token has expired, or if the
+    account or that of its master user has been disabled, renamed or deleted since the login.
+    """
     def __init__(
         self,
         *,
         name: _builtins.str = ...,
+        login_state: _builtins.str | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_login_state", b"_login_state", "login_state", b"login_state"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_login_state", b"_login_state", "login_state", b"login_state", "name", b"name"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__login_state: _TypeAlias = _typing.Literal["login_state"]  # noqa: Y015
+    _WhichOneofArgType__login_state: _TypeAlias = _typing.Literal["_login_state", b"_login_state"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__login_state) -> _WhichOneofReturnType__login_state | None: ...
 
 Global___ResolveUserRequest: _TypeAlias = ResolveUserRequest  # noqa: Y015
 
@@ -263,18 +284,22 @@ class ResolveUserResponse(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     USER_FIELD_NUMBER: _builtins.int
+    LOGIN_CHECKED_FIELD_NUMBER: _builtins.int
+    login_checked: _builtins.bool
+    """True if `login_state` was checked. A gateway that is older than 0.9.0 ignores that field."""
     @_builtins.property
     def user(self) -> Global___User:
-        """When you refresh a session, end it if principal.incarnation has changed."""
+        """When you refresh a session without `login_state`, end it if principal.incarnation has changed."""
 
     def __init__(
         self,
         *,
         user: Global___User | None = ...,
+        login_checked: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["user", b"user"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["user", b"user"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["login_checked", b"login_checked", "user", b"user"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -71,7 +71,8 @@ class IdentityServiceServicer:
 
     def LogIn(self, request, context):
         """Verifies a password or a token as IMAP does, with the gateway's login back ends and throttle.
-        No session is created: keep User.principal, and pass it in the options of later calls.
+        No session is created: keep User.principal, and pass it in the options of later calls. Also keep
+        `login_state`, with which ResolveUser detects that the login has been revoked.
 
         Errors: LOGIN_FAILED, after a delay of up to 5 seconds, alike for a wrong password, an unknown
         name and an account that the certificate does not allow. If the credentials were right but the
@@ -85,10 +86,12 @@ class IdentityServiceServicer:
     def ResolveUser(self, request, context):
         """Returns a user without checking credentials or recording a login. Call it if the service has
         authenticated the user itself, and during a session to refresh the groups and shares. Like a
-        login, it creates the account of a user whom only a login back end knows.
+        login, it creates the default mailboxes, and the account of a user whom only a login back end
+        knows.
 
         Errors: ACCOUNT_NOT_FOUND, also for an alias of several accounts and for an account that the
-        certificate does not allow; LOGIN_FAILED with `disabled`, as in LogIn.
+        certificate does not allow; LOGIN_FAILED with `disabled`, as in LogIn, or with `revoked` if the
+        login of `login_state` is no longer valid.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -38,7 +38,8 @@ class IdentityServiceStub:
     def __new__(cls, channel: _aio.Channel) -> IdentityServiceAsyncStub: ...
     LogIn: _grpc.UnaryUnaryMultiCallable[_identity_pb2.LogInRequest, _identity_pb2.LogInResponse]
     """Verifies a password or a token as IMAP does, with the gateway's login back ends and throttle.
-    No session is created: keep User.principal, and pass it in the options of later calls.
+    No session is created: keep User.principal, and pass it in the options of later calls. Also keep
+    `login_state`, with which ResolveUser detects that the login has been revoked.
 
     Errors: LOGIN_FAILED, after a delay of up to 5 seconds, alike for a wrong password, an unknown
     name and an account that the certificate does not allow. If the credentials were right but the
@@ -48,10 +49,12 @@ class IdentityServiceStub:
     ResolveUser: _grpc.UnaryUnaryMultiCallable[_identity_pb2.ResolveUserRequest, _identity_pb2.ResolveUserResponse]
     """Returns a user without checking credentials or recording a login. Call it if the service has
     authenticated the user itself, and during a session to refresh the groups and shares. Like a
-    login, it creates the account of a user whom only a login back end knows.
+    login, it creates the default mailboxes, and the account of a user whom only a login back end
+    knows.
 
     Errors: ACCOUNT_NOT_FOUND, also for an alias of several accounts and for an account that the
-    certificate does not allow; LOGIN_FAILED with `disabled`, as in LogIn.
+    certificate does not allow; LOGIN_FAILED with `disabled`, as in LogIn, or with `revoked` if the
+    login of `login_state` is no longer valid.
     """
     ProvisionAccount: _grpc.UnaryUnaryMultiCallable[_identity_pb2.ProvisionAccountRequest, _identity_pb2.ProvisionAccountResponse]
     """Creates an account with a password and the default mailboxes. Unlike CreateAccount, it applies
@@ -79,7 +82,8 @@ class IdentityServiceAsyncStub(IdentityServiceStub):
     def __init__(self, channel: _aio.Channel) -> None: ...
     LogIn: _aio.UnaryUnaryMultiCallable[_identity_pb2.LogInRequest, _identity_pb2.LogInResponse]  # type: ignore[assignment]
     """Verifies a password or a token as IMAP does, with the gateway's login back ends and throttle.
-    No session is created: keep User.principal, and pass it in the options of later calls.
+    No session is created: keep User.principal, and pass it in the options of later calls. Also keep
+    `login_state`, with which ResolveUser detects that the login has been revoked.
 
     Errors: LOGIN_FAILED, after a delay of up to 5 seconds, alike for a wrong password, an unknown
     name and an account that the certificate does not allow. If the credentials were right but the
@@ -89,10 +93,12 @@ class IdentityServiceAsyncStub(IdentityServiceStub):
     ResolveUser: _aio.UnaryUnaryMultiCallable[_identity_pb2.ResolveUserRequest, _identity_pb2.ResolveUserResponse]  # type: ignore[assignment]
     """Returns a user without checking credentials or recording a login. Call it if the service has
     authenticated the user itself, and during a session to refresh the groups and shares. Like a
-    login, it creates the account of a user whom only a login back end knows.
+    login, it creates the default mailboxes, and the account of a user whom only a login back end
+    knows.
 
     Errors: ACCOUNT_NOT_FOUND, also for an alias of several accounts and for an account that the
-    certificate does not allow; LOGIN_FAILED with `disabled`, as in LogIn.
+    certificate does not allow; LOGIN_FAILED with `disabled`, as in LogIn, or with `revoked` if the
+    login of `login_state` is no longer valid.
     """
     ProvisionAccount: _aio.UnaryUnaryMultiCallable[_identity_pb2.ProvisionAccountRequest, _identity_pb2.ProvisionAccountResponse]  # type: ignore[assignment]
     """Creates an account with a password and the default mailboxes. Unlike CreateAccount, it applies
@@ -123,7 +129,8 @@ class IdentityServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_identity_pb2.LogInResponse, _abc.Awaitable[_identity_pb2.LogInResponse]]:
         """Verifies a password or a token as IMAP does, with the gateway's login back ends and throttle.
-        No session is created: keep User.principal, and pass it in the options of later calls.
+        No session is created: keep User.principal, and pass it in the options of later calls. Also keep
+        `login_state`, with which ResolveUser detects that the login has been revoked.
 
         Errors: LOGIN_FAILED, after a delay of up to 5 seconds, alike for a wrong password, an unknown
         name and an account that the certificate does not allow. If the credentials were right but the
@@ -139,10 +146,12 @@ class IdentityServiceServicer(metaclass=_abc_1.ABCMeta):
     ) -> _typing.Union[_identity_pb2.ResolveUserResponse, _abc.Awaitable[_identity_pb2.ResolveUserResponse]]:
         """Returns a user without checking credentials or recording a login. Call it if the service has
         authenticated the user itself, and during a session to refresh the groups and shares. Like a
-        login, it creates the account of a user whom only a login back end knows.
+        login, it creates the default mailboxes, and the account of a user whom only a login back end
+        knows.
 
         Errors: ACCOUNT_NOT_FOUND, also for an alias of several accounts and for an account that the
-        certificate does not allow; LOGIN_FAILED with `disabled`, as in LogIn.
+        certificate does not allow; LOGIN_FAILED with `disabled`, as in LogIn, or with `revoked` if the
+        login of `login_state` is no longer valid.
         """
 
     @_abc_1.abstractmethod

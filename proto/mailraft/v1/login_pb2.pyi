@@ -534,8 +534,13 @@ class GetLoginStateResponse(_message.Message):
     SERVED_FIELD_NUMBER: _builtins.int
     DISABLED_FIELD_NUMBER: _builtins.int
     PASSWORD_MODSEQS_FIELD_NUMBER: _builtins.int
+    DISABLED_MODSEQ_FIELD_NUMBER: _builtins.int
     state: _builtins.str
     disabled: _builtins.bool
+    disabled_modseq: _builtins.int
+    """The account's MODSEQ when `disabled` last changed, or 0 if that was below feature level 8. A
+    login with a lower MODSEQ stays revoked although the account is enabled again.
+    """
     @_builtins.property
     def served(self) -> _common_pb2.Served: ...
     @_builtins.property
@@ -552,10 +557,11 @@ class GetLoginStateResponse(_message.Message):
         served: _common_pb2.Served | None = ...,
         disabled: _builtins.bool = ...,
         password_modseqs: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
+        disabled_modseq: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["served", b"served"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["disabled", b"disabled", "password_modseqs", b"password_modseqs", "served", b"served", "state", b"state"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["disabled", b"disabled", "disabled_modseq", b"disabled_modseq", "password_modseqs", b"password_modseqs", "served", b"served", "state", b"state"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -446,6 +446,7 @@ class UpdateAccount(_message.Message):
     FREEZE_MS_FIELD_NUMBER: _builtins.int
     END_WEB_SESSIONS_FIELD_NUMBER: _builtins.int
     END_PUSH_SUBSCRIPTIONS_FIELD_NUMBER: _builtins.int
+    REVOKE_LOGINS_FIELD_NUMBER: _builtins.int
     account_id: _builtins.str
     quota_bytes: _builtins.int
     quota_messages: _builtins.int
@@ -459,6 +460,8 @@ class UpdateAccount(_message.Message):
     """If true, a change of `disabled` deletes the documents that hold the account's web sessions."""
     end_push_subscriptions: _builtins.bool
     """If true, a change of `disabled` deletes the documents that hold its push subscriptions."""
+    revoke_logins: _builtins.bool
+    """If true, a change of `disabled` sets LastLoginRecord.disabled_modseq."""
     @_builtins.property
     def attributes(self) -> _containers.RepeatedCompositeFieldContainer[_record_pb2.Attribute]: ...
     @_builtins.property
@@ -486,10 +489,11 @@ class UpdateAccount(_message.Message):
         freeze_ms: _builtins.int | None = ...,
         end_web_sessions: _builtins.bool = ...,
         end_push_subscriptions: _builtins.bool = ...,
+        revoke_logins: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_disabled", b"_disabled", "_freeze_ms", b"_freeze_ms", "_quota_bytes", b"_quota_bytes", "_quota_messages", b"_quota_messages", "_undelete_window_ms", b"_undelete_window_ms", "disabled", b"disabled", "freeze_ms", b"freeze_ms", "if_in_state", b"if_in_state", "if_object", b"if_object", "quota_bytes", b"quota_bytes", "quota_messages", b"quota_messages", "undelete_window_ms", b"undelete_window_ms"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_disabled", b"_disabled", "_freeze_ms", b"_freeze_ms", "_quota_bytes", b"_quota_bytes", "_quota_messages", b"_quota_messages", "_undelete_window_ms", b"_undelete_window_ms", "account_id", b"account_id", "attributes", b"attributes", "disabled", b"disabled", "end_push_subscriptions", b"end_push_subscriptions", "end_web_sessions", b"end_web_sessions", "freeze_ms", b"freeze_ms", "if_in_state", b"if_in_state", "if_object", b"if_object", "quota_bytes", b"quota_bytes", "quota_messages", b"quota_messages", "set_attributes", b"set_attributes", "undelete_window_ms", b"undelete_window_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_disabled", b"_disabled", "_freeze_ms", b"_freeze_ms", "_quota_bytes", b"_quota_bytes", "_quota_messages", b"_quota_messages", "_undelete_window_ms", b"_undelete_window_ms", "account_id", b"account_id", "attributes", b"attributes", "disabled", b"disabled", "end_push_subscriptions", b"end_push_subscriptions", "end_web_sessions", b"end_web_sessions", "freeze_ms", b"freeze_ms", "if_in_state", b"if_in_state", "if_object", b"if_object", "quota_bytes", b"quota_bytes", "quota_messages", b"quota_messages", "revoke_logins", b"revoke_logins", "set_attributes", b"set_attributes", "undelete_window_ms", b"undelete_window_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__disabled: _TypeAlias = _typing.Literal["disabled"]  # noqa: Y015
     _WhichOneofArgType__disabled: _TypeAlias = _typing.Literal["_disabled", b"_disabled"]  # noqa: Y015

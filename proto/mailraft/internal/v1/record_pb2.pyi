@@ -459,17 +459,23 @@ class LastLoginRecord(_message.Message):
 
     FORMAT_FIELD_NUMBER: _builtins.int
     TIME_MS_FIELD_NUMBER: _builtins.int
+    DISABLED_MODSEQ_FIELD_NUMBER: _builtins.int
     format: _builtins.int
     time_ms: _builtins.int
+    disabled_modseq: _builtins.int
+    """The account's MODSEQ when it was last disabled or enabled, which revokes all earlier logins. In
+    AccountRecord, this field would make the native core leave the account to Python for ever.
+    """
     def __init__(
         self,
         *,
         format: _builtins.int = ...,
         time_ms: _builtins.int = ...,
+        disabled_modseq: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["format", b"format", "time_ms", b"time_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["disabled_modseq", b"disabled_modseq", "format", b"format", "time_ms", b"time_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from base64 import b64encode
 from contextlib import closing
 from dataclasses import replace
 from ipaddress import ip_network
@@ -20,6 +21,7 @@ from jmap_site import (
     make_message,
     read_event,
 )
+from mailraft.gateway.auth.authenticator import SecretKind
 from mailraft.gateway.auth.logins import LoginOptions
 from mailraft.gateway.auth.throttle import LoginThrottle
 from mailraft.gateway.common.tls import ServerTls
@@ -196,6 +198,20 @@ async def test_an_expired_token_loses_its_stream(site, user, monkeypatch):
         with pytest.raises(aiohttp.ClientError):
             await stream.read()
     assert (await user.fetch("GET", WELL_KNOWN_PATH))[0] == 401
+
+
+async def test_a_password_that_moves_to_the_store_can_be_revoked(site, user, monkeypatch):
+    """A session that a directory began is verified again, although the store has accepted it."""
+    monkeypatch.setattr(logins, "EXTERNAL_VALID_S", 0)
+    directory = TokenTable({"in both places": user.name})
+    directory.secret_kind = SecretKind.PASSWORD
+    await _use_new_gateway(site, user, logins=LoginOptions(["store", directory]))
+    user.authorization = "Basic " + b64encode(f"{user.name}:in both places".encode()).decode()
+    assert (await user.fetch("GET", WELL_KNOWN_PATH))[0] == 200
+    directory.users.clear()
+    for password, status in (("in both places", 200), ("another password", 401)):
+        await site.store.set_password(user.name, hash_password(password))
+        assert (await user.fetch("GET", WELL_KNOWN_PATH))[0] == status
 
 
 async def test_downloads_support_ranges_and_head(user):

@@ -13,6 +13,7 @@ import managesieve_client
 from imap_client import connect_client
 from imap_gateway import PASSWORD
 from mailraft.accounts.addresses.resolver import AddressResolver
+from mailraft.accounts.logins.revocation import ACCOUNT_DISABLED, PASSWORD_REVOKED
 from mailraft.client import AsyncClient
 from mailraft.gateway.auth.authenticator import (
     Accepted,
@@ -96,7 +97,7 @@ async def test_only_the_revoked_password_loses_its_connections(
         else:
             await admin.set_password("alice", managesieve_client.PASSWORD_HASH, name="phone")
         assert await phone.read_line() == REVOKED
-        assert (await sieve.read_response()).text == revocation.PASSWORD_REVOKED
+        assert (await sieve.read_response()).text == PASSWORD_REVOKED
         assert await sieve.is_closed()
         await query_sessions(admin, "RECHECK", "alice")
         for each in (desktop, external, bob):
@@ -193,12 +194,21 @@ async def test_a_login_that_races_with_a_change_is_ended(admin: AsyncClient, cha
         await admin.delete_password("alice")
     if change == "delete and set again":
         await admin.set_password("alice", OTHER_HASH)
-    reason = revocation.ACCOUNT_DISABLED if change == "disable" else revocation.PASSWORD_REVOKED
+    reason = ACCOUNT_DISABLED if change == "disable" else PASSWORD_REVOKED
     async with _control_sessions(admin) as registry:
         # The first session starts the subscription after the change. The second one takes its
         # place at once, so the subscription continues and reports nothing more.
         assert await _wait_for_end(registry, user) == reason
         assert await _wait_for_end(registry, user) == reason
+
+
+async def test_enabling_does_not_hide_that_an_account_was_disabled(admin: AsyncClient) -> None:
+    """A gateway that sees neither change in time still ends the earlier sessions."""
+    user = await _log_in(admin)
+    await admin.disable_account("alice")
+    await admin.enable_account("alice")
+    async with _control_sessions(admin) as registry:
+        assert await _wait_for_end(registry, user) == ACCOUNT_DISABLED
 
 
 @pytest.mark.parametrize("remedy", ["recheck", "sweep", "subscription fails"])
@@ -219,7 +229,7 @@ async def test_a_silent_watch_does_not_keep_a_session(
         if remedy == "recheck":
             await wait_for_gateways(admin, 1)
             assert len(await query_sessions(admin, "RECHECK", "alice")) == 1
-        assert await ended == revocation.ACCOUNT_DISABLED
+        assert await ended == ACCOUNT_DISABLED
 
 
 async def test_a_login_costs_no_further_call(
