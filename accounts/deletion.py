@@ -9,6 +9,7 @@ they never reach a later account with the same name.
 from __future__ import annotations
 
 import time
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from typing import Self
@@ -121,9 +122,13 @@ class AccountDeletion:
         while len(mark.to_attribute()[DELETION_ATTRIBUTE].encode()) > limits.ATTRIBUTE_MAX_BYTES:
             mark.nested_aliases.pop()
         attributes = {**account.attributes, **mark.to_attribute()}
-        if len(attributes) <= limits.ATTRIBUTES_MAX:  # Otherwise no rename can mark it either.
+        # Below feature level 8, the map can be full. No rename can then mark the account either.
+        with suppress(errors.LimitReachedError):
             await client.update_account(
-                account.account_id, attributes=attributes, etag=account.etag
+                account.account_id,
+                attributes=attributes,
+                keep_reserved_attributes=False,
+                etag=account.etag,
             )
 
     async def _delete(self, client: AsyncClient, etag: str) -> None:

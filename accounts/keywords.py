@@ -14,11 +14,12 @@ from typing import Final
 
 from mailraft.client import AsyncClient, Consistency, LevelNotMetError, MailboxRole, errors
 from mailraft.v1 import mailbox_pb2
+from mailraft.wire import reserved_attributes
 
 log = logging.getLogger(__name__)
 
-ATTRIBUTE_PREFIX: Final = "imap-keywords:"
-# A mailbox has 64 attributes of 1,024 bytes each. Most of them are left for other uses.
+ATTRIBUTE_PREFIX: Final = reserved_attributes.KEYWORDS_PREFIX
+# A mailbox has 64 reserved attributes of 1,024 bytes each. Most are left for subscriptions.
 ATTRIBUTES_MAX: Final = 8
 ATTRIBUTE_MAX_BYTES: Final = 1_024
 ATTEMPTS_MAX: Final = 5
@@ -70,7 +71,11 @@ class KeywordSpellings:
             try:
                 if attributes != dict(inbox.attributes):
                     await self._client.update_mailbox(
-                        self._account_id, inbox.id, attributes=attributes, etag=inbox.etag
+                        self._account_id,
+                        inbox.id,
+                        attributes=attributes,
+                        keep_reserved_attributes=False,
+                        etag=inbox.etag,
                     )
             except (errors.EtagMismatchError, errors.CommitUnknownError, LevelNotMetError):
                 continue  # The next read shows which spellings were stored.

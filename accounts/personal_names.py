@@ -12,8 +12,9 @@ from collections.abc import Mapping
 from typing import Final
 
 from mailraft.v1.account_pb2 import Account
+from mailraft.wire import reserved_attributes
 
-PERSONAL_NAME_ATTRIBUTE: Final = "mailraft.personal_name"
+PERSONAL_NAME_ATTRIBUTE: Final = reserved_attributes.PERSONAL_NAME
 PERSONAL_NAME_MAX_CHARS: Final = 128
 # A line break could add a header field, and a change of the writing direction could disguise the
 # address that follows the name.

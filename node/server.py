@@ -952,6 +952,14 @@ class NodeServer:
         changes_documents = action == "write_documents" or bool(command.append.document_changes)
         if changes_documents and level >= feature_levels.RESERVED_COLLECTIONS:
             command.collections_level = level
+        has_attributes = action in (
+            "create_account",
+            "update_account",
+            "create_mailbox",
+            "update_mailbox",
+        )
+        if has_attributes and level >= feature_levels.RESERVED_ATTRIBUTES:
+            command.attributes_level = level
         if level >= feature_levels.EXPIRY:
             if action == "do_chore":
                 command.do_chore.keep_recoverable = True

@@ -1,14 +1,15 @@
-"""Builds docs/reference/documents.md from the table in mailraft.wire.documents."""
+"""Builds docs/reference/documents.md from the tables of reserved documents and attributes."""
 
 from collections.abc import Callable, Iterable
 
 from mailraft.wire import documents, feature_levels, limits
 from mailraft.wire.data_kinds import DataKind, Treatment
 from mailraft.wire.name_search import WEB_ACCOUNT
+from mailraft.wire.reserved_attributes import ACCOUNT_KINDS, MAILBOX_KINDS, ReleasedRemoval
 
 RenderTable = Callable[[Iterable[str], Iterable[Iterable[str]]], str]
 
-PAGE = """# Reserved documents
+PAGE = """# Reserved documents and attributes
 
 {generated}
 
@@ -38,7 +39,24 @@ From feature level {level} on, these collections do not count towards the {limit
 {collections}.
 
 In `{web_account}`, the same holds for {web_collections}.
+
+## Attributes
+
+mailraft stores these keys among the [attributes](../api.md#create-an-account) of accounts and
+mailboxes. A key that ends in a colon is a prefix. Future keys will start with `mailraft.`.
+
+The last two columns state which updates set and remove a key without `keep_reserved_attributes`.
+An update is conditional if it has an etag or `if_in_state`. It removes the keys that it omits only
+if it changes no attribute outside their row. The keys for forwarding are always set together.
+
+{attributes}
 """
+_ATTRIBUTE_HEADERS = ("key", "object", "content", "set by", "removed by")
+_REMOVALS = {
+    ReleasedRemoval.NEVER: "none",
+    ReleasedRemoval.CONDITIONAL: "conditional",
+    ReleasedRemoval.WITH_INCARNATION: "conditional, with `incarnation`",
+}
 _HEADERS = ("name", "content", "read", "change", "rename", "restore", "export")
 
 
@@ -61,7 +79,17 @@ def render(generated: str, render_table: RenderTable) -> str:
         limit=limits.COLLECTIONS_PER_ACCOUNT_MAX,
         collections=_format_names(collections),
         web_collections=_format_names(web_collections - collections),
+        attributes=render_table(_ATTRIBUTE_HEADERS, _iter_attribute_rows()),
     )
+
+
+def _iter_attribute_rows() -> Iterable[tuple[str, ...]]:
+    for holder, table in (("account", ACCOUNT_KINDS), ("mailbox", MAILBOX_KINDS)):
+        for kind in table:
+            content = kind.description[0].upper() + kind.description[1:]
+            setters = "conditional" if kind.needs_precondition else "any"
+            removers = _REMOVALS[kind.released_removal]
+            yield _format_names(kind.patterns), holder, content, setters, removers
 
 
 def _list_segments(kinds: Iterable[DataKind]) -> set[str]:

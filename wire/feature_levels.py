@@ -169,6 +169,8 @@ SPLIT_DELIVERY = 7
 PARSER_VERSION_4 = 7
 # The logins of a disabled account stay revoked after it is enabled again.
 LOGIN_REVOCATION = 8
+# mailraft's own attributes outlast the updates of applications, and have a limit of their own.
+RESERVED_ATTRIBUTES = 8
 # This table maps each feature level to the release that introduced it.
 VERSIONS = MappingProxyType(
     {1: "0.2.0", 2: "0.3.0", 3: "0.4.0", 4: "0.5.0", 5: "0.6.0", 6: "0.7.0", 7: "0.8.0", 8: "0.9.0"}
@@ -344,6 +346,9 @@ GATED: Mapping[str, int] = MappingProxyType(
         "mailraft.internal.v1.UpdateMemberships.remove_keywords": JMAP,
         "mailraft.internal.v1.Command.record_marks": JMAP,
         "mailraft.internal.v1.Command.collections_level": RESERVED_COLLECTIONS,
+        "mailraft.internal.v1.Command.attributes_level": RESERVED_ATTRIBUTES,
+        "mailraft.internal.v1.UpdateAccount.keep_reserved_attributes": RESERVED_ATTRIBUTES,
+        "mailraft.internal.v1.UpdateMailbox.keep_reserved_attributes": RESERVED_ATTRIBUTES,
         "mailraft.internal.v1.DeleteMailbox.ignore_deleted": JMAP,
         "mailraft.internal.v1.ObjectChange.was_marked": JMAP,
         "mailraft.internal.v1.ObjectChange.is_marked": JMAP,

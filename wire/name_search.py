@@ -9,7 +9,7 @@ from typing import Final
 
 import idna
 
-from mailraft.wire import limits
+from mailraft.wire import limits, reserved_attributes
 from mailraft.wire.addresses import MailAddress, ascii_domain
 
 GROUP_ACCOUNT_PREFIX: Final = "$group:"
@@ -18,9 +18,9 @@ WEB_ACCOUNT: Final = "$web"  # This account holds the tokens and links of the we
 # The account `alice` receives the mail for alice@example.org. If a back end assigns that address to
 # somebody else, the user `alice` gets an account in this domain, which has no mail (RFC 6761).
 SUBSTITUTE_DOMAIN: Final = "login.invalid"
-TEAM_ATTRIBUTE: Final = "mailraft.team"
-FORWARD_ATTRIBUTE: Final = "mailraft.forward"
-FORWARD_TIME_ATTRIBUTE: Final = "mailraft.forward.time_ms"
+TEAM_ATTRIBUTE: Final = reserved_attributes.TEAM
+FORWARD_ATTRIBUTE: Final = reserved_attributes.FORWARD
+FORWARD_TIME_ATTRIBUTE: Final = reserved_attributes.FORWARD_TIME
 # The targets of the alias with this local part are `@old` and `@new`, in this order.
 DOMAIN_INTENT_USER: Final = "mailraft.rename"
 DOMAINS_MAX: Final = 1_000

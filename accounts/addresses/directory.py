@@ -16,7 +16,7 @@ from mailraft.accounts.domains.table import Domains, DomainTable
 from mailraft.client import AsyncClient, Consistency
 from mailraft.common.concurrency import run_concurrently
 from mailraft.v1 import account_pb2, login_pb2
-from mailraft.wire import errors, limits, name_search
+from mailraft.wire import errors, limits, name_search, reserved_attributes
 from mailraft.wire.addresses import (
     MailAddress,
     ascii_domain,
@@ -33,9 +33,9 @@ FORWARD_ATTRIBUTE: Final = name_search.FORWARD_ATTRIBUTE
 # This attribute holds the time at which the forwarding addresses were set, in milliseconds.
 FORWARD_TIME_ATTRIBUTE: Final = name_search.FORWARD_TIME_ATTRIBUTE
 # An account with this attribute does not store the mail that it forwards.
-FORWARD_ONLY_ATTRIBUTE: Final = "mailraft.forward.only"
+FORWARD_ONLY_ATTRIBUTE: Final = reserved_attributes.FORWARD_ONLY
 # The forwarding addresses of an account with this attribute may not send in its name.
-FORWARD_NO_SEND_AS_ATTRIBUTE: Final = "mailraft.forward.no_send_as"
+FORWARD_NO_SEND_AS_ATTRIBUTE: Final = reserved_attributes.FORWARD_NO_SEND_AS
 # Without name pointers, the listing of names may be this old. For that long, an existing name can
 # hide a new and more specific name that is not stored in canonical (lower-case) form.
 INDEX_MAX_AGE_S: Final = 5.0

@@ -13,12 +13,12 @@ from collections.abc import Mapping
 from typing import Final, NamedTuple, Self
 
 from mailraft.v1 import account_pb2
+from mailraft.wire import reserved_attributes
 from mailraft.wire.name_search import DOMAIN_INTENT_USER
 
-_ATTRIBUTE_PREFIX: Final = "mailraft.rename."
-SOURCE_ATTRIBUTE: Final = f"{_ATTRIBUTE_PREFIX}to"
-COPY_ATTRIBUTE: Final = f"{_ATTRIBUTE_PREFIX}from"
-DELETION_ATTRIBUTE: Final = f"{_ATTRIBUTE_PREFIX}blocked_by_deletion"
+SOURCE_ATTRIBUTE: Final = reserved_attributes.RENAME_SOURCE
+COPY_ATTRIBUTE: Final = reserved_attributes.RENAME_COPY
+DELETION_ATTRIBUTE: Final = reserved_attributes.DELETION
 DELETION_MAX_AGE_S: Final = 300
 # A lookup may rely for this long on having seen no domain rename. A rename waits accordingly.
 DOMAIN_INTENT_MAX_AGE_S: Final = 1.0
@@ -99,7 +99,8 @@ class DeletionMark(NamedTuple):
 
 def without_marks(attributes: Mapping[str, str]) -> dict[str, str]:
     """Return the attributes of an account without those that record a rename."""
-    return {key: each for key, each in attributes.items() if not key.startswith(_ATTRIBUTE_PREFIX)}
+    marks = reserved_attributes.RENAME_MARKS.patterns
+    return {key: each for key, each in attributes.items() if key not in marks}
 
 
 def get_domain_intent_name(domain: str) -> str:

@@ -150,7 +150,11 @@ async def replace_mark(context: AdminContext, account: Account, mark: MigrationM
         if mark != NOT_MOVED_MARK:
             attributes |= mark.to_attribute()
         return await write_once(
-            client.update_account, account.account_id, attributes=attributes, etag=current.etag
+            client.update_account,
+            account.account_id,
+            attributes=attributes,
+            keep_reserved_attributes=False,
+            etag=current.etag,
         )
 
     if MigrationMark.read(account) == mark:

@@ -42,11 +42,11 @@ from mailraft.accounts.shares.names import TEAM_ATTRIBUTE
 from mailraft.client import errors
 from mailraft.client.ids import derive_named_id
 from mailraft.v1.account_pb2 import Account
-from mailraft.wire import feature_levels
+from mailraft.wire import feature_levels, reserved_attributes
 
 NEW_MEMBERS_MAX: Final = 100
 # This attribute lets the retry of an interrupted creation recognize its own account.
-CREATION_ATTRIBUTE: Final = "mailraft.creation"
+CREATION_ATTRIBUTE: Final = reserved_attributes.CREATION
 _UNSPECIFIED: Final = AccountLimits()
 _ONLY_INBOX: Final = MailboxSetup()
 
@@ -345,6 +345,7 @@ async def _update(
                 max_bytes=wanted.max_bytes,
                 max_messages=wanted.max_messages,
                 attributes=attributes,
+                keep_reserved_attributes=False,
                 undelete_window_ms=wanted.undelete_window_ms,
                 etag=etag,
             )

@@ -85,7 +85,9 @@ async def _set_forwarding(
         await _count_new_targets(context, account, entry.targets)
     # The targets could otherwise send as this user, and as every alias that includes the user.
     attributes = with_forwarding(account, entry.targets, keep_copy=keep_copy, send_as=False)
-    await context.client.update_account(entry.name, attributes=attributes, etag=account.etag)
+    await context.client.update_account(
+        entry.name, attributes=attributes, keep_reserved_attributes=False, etag=account.etag
+    )
     warnings = await update.verify(entry)
     domains = () if "@" in entry.name else context.policy.domains[:_CHECKED_DOMAINS_MAX]
     return warnings + [

@@ -110,7 +110,9 @@ async def _replace_forwarding(
     attributes = with_forwarding(account, targets)
     if targets and keep_time and before.targets_set_ms:
         attributes[FORWARD_TIME_ATTRIBUTE] = str(before.targets_set_ms)
-    await client.update_account(before.name, attributes=attributes, etag=account.etag)
+    await client.update_account(
+        before.name, attributes=attributes, keep_reserved_attributes=False, etag=account.etag
+    )
 
 
 async def _read_level(client: AsyncClient) -> int:

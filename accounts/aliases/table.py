@@ -249,4 +249,6 @@ def is_in_own_domain(domains: DomainTable, holder: str, target: str) -> bool:
 async def _set_forwarding(client: AsyncClient, account_id: str, targets: Sequence[str]) -> None:
     account = await client.get_account(account_id, consistency=Consistency.LINEARIZABLE)
     attributes = with_forwarding(account, targets, keep_copy=True, send_as=True)
-    await client.update_account(account_id, attributes=attributes, etag=account.etag)
+    await client.update_account(
+        account_id, attributes=attributes, keep_reserved_attributes=False, etag=account.etag
+    )

@@ -200,6 +200,9 @@ class MailboxPlanner:
         ):
             wanted = _clone(original)
             wanted.role = copy.role
+            if copy.attributes:  # An application may have created the mailbox with them.
+                wanted.attributes.clear()
+                wanted.attributes.update(copy.attributes)
             plan.notes += limit_expiry(wanted, copy if copy.uid_next > 1 else None, self._policy)
             plan.write.append(wanted)
             plan.in_place.add(original.id)
@@ -270,6 +273,7 @@ async def apply_plan(target: CopyTarget, plan: MailboxPlan, current: Sequence[Ma
         }
         if original.id in plan.ids:
             copy = copies[plan.ids[original.id]]
+            changes["keep_reserved_attributes"] = False
             if original.id not in plan.in_place:
                 changes |= {"name": original.name, "parent_id": parent_id}
                 changes["role"] = None if copy.id == INBOX_ID else role

@@ -13,9 +13,10 @@ from typing import Final
 from mailraft.accounts.retry import write_once
 from mailraft.client import AsyncClient, Consistency, errors
 from mailraft.v1 import account_pb2
+from mailraft.wire import reserved_attributes
 
 # The value holds the original limits of bytes and messages, followed by the raised ones.
-ATTRIBUTE: Final = "mailraft.copy.quota"
+ATTRIBUTE: Final = reserved_attributes.RAISED_QUOTA
 _ATTEMPTS_MAX: Final = 10
 
 
@@ -72,6 +73,7 @@ async def update_account_record(
                 max_bytes=account.quota.max_bytes,
                 max_messages=account.quota.max_messages,
                 attributes=account.attributes,
+                keep_reserved_attributes=False,
                 etag=account.etag,
             )
         except errors.EtagMismatchError:

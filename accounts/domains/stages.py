@@ -14,9 +14,9 @@ from typing import Final, NamedTuple
 from mailraft.accounts.domains.table import DomainTable
 from mailraft.client import AsyncClient, Consistency
 from mailraft.v1.account_pb2 import Account
-from mailraft.wire import errors
+from mailraft.wire import errors, reserved_attributes
 
-MARK_ATTRIBUTE: Final = "mailraft.migration"
+MARK_ATTRIBUTE: Final = reserved_attributes.MIGRATION
 # The enhanced status code X.2.1 stands for a disabled mailbox (RFC 3463 section 3.3).
 NOT_MOVED_REPLY: Final = (
     "451 4.2.1 the mailbox has not moved here: until it has, only Postfix with the lookup table "

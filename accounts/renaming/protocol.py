@@ -283,6 +283,7 @@ class AccountRename:
         await self._client.update_account(
             account.account_id,
             attributes=without_marks(account.attributes) | marks,
+            keep_reserved_attributes=False,
             etag=account.etag,
             freeze_ms=0 if self._level >= feature_levels.RENAMES else None,
         )
@@ -323,7 +324,9 @@ class AccountRename:
 
     async def _adopt_copy(self, copy: account_pb2.Account) -> account_pb2.Account:
         """Change the state of the copy, so that the pending writes of an earlier run fail."""
-        await self._client.update_account(self.new, attributes=copy.attributes, etag=copy.etag)
+        await self._client.update_account(
+            self.new, attributes=copy.attributes, keep_reserved_attributes=False, etag=copy.etag
+        )
         return copy
 
     # ---- Up to the commit point ------------------------------------------------------------------

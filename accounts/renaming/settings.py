@@ -73,6 +73,7 @@ async def copy_settings(
         max_bytes=source.quota.max_bytes,
         max_messages=source.quota.max_messages,
         attributes=without_marks(source.attributes) | mark.to_attribute(),
+        keep_reserved_attributes=False,
         undelete_window_ms=source.undelete_window_ms,
         if_in_state=copy_state,
     )

@@ -10,7 +10,7 @@ from typing import Final
 
 from mailraft.v1 import account_pb2, common_pb2
 from mailraft.v1.common_pb2 import Grantee
-from mailraft.wire import name_search
+from mailraft.wire import name_search, reserved_attributes
 from mailraft.wire.addresses import display_name, list_domain_spellings
 
 ANYONE: Final = "anyone"
@@ -18,7 +18,7 @@ GROUP_ACCOUNT_PREFIX: Final = name_search.GROUP_ACCOUNT_PREFIX
 # IMAP marks a group as Dovecot does. Commands use a word, because a shell expands a dollar sign.
 IMAP_GROUP_PREFIX, COMMAND_GROUP_PREFIX = "$", "group:"
 TEAM_ATTRIBUTE: Final = name_search.TEAM_ATTRIBUTE
-EXTERNAL_GROUP_ATTRIBUTE: Final = "mailraft.group.external"
+EXTERNAL_GROUP_ATTRIBUTE: Final = reserved_attributes.EXTERNAL_GROUP
 
 GranteeKey = tuple[int, str, str]
 

@@ -10,6 +10,7 @@ from mailraft.client.aio.base import ClientBase
 from mailraft.client.incarnations import with_incarnation
 from mailraft.client.options import ReadArgs, WriteArgs
 from mailraft.v1 import account_pb2
+from mailraft.wire import feature_levels
 
 
 class AccountCalls(ClientBase):
@@ -32,7 +33,7 @@ class AccountCalls(ClientBase):
 
         `account_id` is 1 to 255 bytes of UTF-8 and is not normalized. `max_bytes` and
         `max_messages` set the quota; 0 means unlimited. If neither is given, the account gets the
-        cluster's default quota. `attributes` are stored but not interpreted. If the name is an
+        cluster's default quota. `attributes` hold the application's values. If the name is an
         alias whose targets equal `replaced_alias_targets`, the account replaces it atomically
         (feature level 5). With `new_owner`, other aliases that name it do not deliver to the
         account (feature level 6). `quota_domain` names the account's stored domain, whose default
@@ -137,22 +138,31 @@ class AccountCalls(ClientBase):
         undelete_window_ms: int | None = None,
         etag: str = "",
         freeze_ms: int | None = None,
+        keep_reserved_attributes: bool | None = None,
         **args: Unpack[WriteArgs],
     ) -> account_pb2.Account:
         """Update the account fields whose arguments are not None, and return the account.
 
-        `attributes` replaces all existing attributes. If `etag` is given and the account has a
-        different etag, EtagMismatchError is raised and nothing changes.
+        If `etag` is given and the account has a different etag, EtagMismatchError is raised and
+        nothing changes.
+
+        `attributes` replaces the attributes of applications. From feature level 8 on, the reserved
+        attributes that it omits are kept, unless removing one setting is the only change that a
+        conditional update makes to the map. With `keep_reserved_attributes=True` they are always
+        kept, and with False they are removed.
 
         `freeze_ms` makes other writes to the account fail with OverloadedError for up to a minute,
         and 0 ends such a freeze (feature level 5).
         """
+        if keep_reserved_attributes:
+            await self._require_feature_level(feature_levels.RESERVED_ATTRIBUTES, args)
         values = (max_bytes, max_messages, attributes, undelete_window_ms)
         request = account_pb2.UpdateAccountRequest(
             account_id=account_id,
             account=calls.build_account(*values, etag=etag),
             update_mask=calls.build_account_mask(*values),
             freeze_ms=freeze_ms,
+            keep_reserved_attributes=keep_reserved_attributes,
         )
         response: account_pb2.UpdateAccountResponse = await self._write(request, args)
         return calls.require_level_met(response.served, with_incarnation(response.account))

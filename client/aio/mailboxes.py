@@ -154,14 +154,15 @@ class MailboxCalls(ClientBase):
         uid_next: int | None = None,
         highest_modseq: int | None = None,
         etag: str = "",
+        keep_reserved_attributes: bool | None = None,
         **args: Unpack[WriteArgs],
     ) -> mailbox_pb2.Mailbox:
         """Update the mailbox fields whose arguments are not None, and return the mailbox.
 
         `name` renames the mailbox, and `parent_id` moves it with its children ("" means the top
-        level). Ids, UIDs and UIDVALIDITY are preserved. `attributes` replaces all existing
-        attributes. If `etag` is given and the mailbox has a different etag, EtagMismatchError is
-        raised.
+        level). Ids, UIDs and UIDVALIDITY are preserved. `attributes` and
+        `keep_reserved_attributes` work as in `update_account`. If `etag` is given and the mailbox
+        has a different etag, EtagMismatchError is raised.
 
         Three arguments support migration from another server. `uid_validity` can be set only before
         the mailbox has assigned a UID; otherwise MailboxNotEmptyError is raised. `uid_next` is
@@ -185,8 +186,12 @@ class MailboxCalls(ClientBase):
         }
         if retention is not None and retention.ignore_default:
             await self._require_feature_level(feature_levels.EXPIRY, args)
+        if keep_reserved_attributes:
+            await self._require_feature_level(feature_levels.RESERVED_ATTRIBUTES, args)
         resolved_id = await self._resolve_mailbox_id(account_id, mailbox_id, args)
         request = calls.build_update_mailbox_request(account_id, resolved_id, values, etag)
+        if keep_reserved_attributes is not None:
+            request.keep_reserved_attributes = keep_reserved_attributes
         response: mailbox_pb2.UpdateMailboxResponse = await self._write(request, args)
         return calls.require_level_met(response.served, response.mailbox)
 

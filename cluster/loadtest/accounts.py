@@ -24,9 +24,9 @@ from mailraft.cluster.loadtest.plan import (
     parse_write_level,
 )
 from mailraft.v1 import account_pb2, common_pb2, login_pb2
-from mailraft.wire import errors
+from mailraft.wire import errors, reserved_attributes
 
-RUN_ATTRIBUTE: Final = "load-test.run"
+RUN_ATTRIBUTE: Final = reserved_attributes.LOAD_TEST_RUN
 CONCURRENT_ACCOUNTS: Final = 16
 QUORUM_WRITE: Final = common_pb2.WriteOptions(ack=common_pb2.ACK_LEVEL_QUORUM)
 _CURRENT_READ: Final = common_pb2.ReadOptions(consistency=common_pb2.CONSISTENCY_LINEARIZABLE)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 
 from mailraft.accounts import keywords
@@ -11,14 +11,26 @@ from mailraft.client import AsyncClient, Consistency, MailboxRole, errors
 from mailraft.gateway.mailboxes import names
 from mailraft.gateway.mailboxes.imap_errors import NoError
 from mailraft.v1 import mailbox_pb2
-from mailraft.wire import limits
+from mailraft.wire import feature_levels, limits, reserved_attributes
 
-DEFAULTS_CREATED = "imap-default-mailboxes"
+DEFAULTS_CREATED = reserved_attributes.DEFAULT_MAILBOXES
 # A subscription outlives its mailbox (RFC 9051 section 6.3.7), so it is stored separately.
-_SUBSCRIBED_PREFIX = "imap-subscribed:"
-# The remaining attributes are reserved for keyword spellings and for DEFAULTS_CREATED.
+_SUBSCRIBED_PREFIX = reserved_attributes.SUBSCRIBED_PREFIX
+# The remaining reserved attributes are for keyword spellings and for DEFAULTS_CREATED.
 SUBSCRIPTIONS_MAX = limits.ATTRIBUTES_MAX - keywords.ATTRIBUTES_MAX - 1
 _ATTEMPTS_MAX = 10
+
+
+async def find_level(mail: AsyncClient) -> int:
+    """Return the feature level that decides whether applications share the limit on attributes."""
+    return await mail._find_feature_level(feature_levels.RESERVED_ATTRIBUTES, {})
+
+
+def has_space(keys: Iterable[str], new_key: str, level: int) -> bool:
+    """Return whether a mailbox can store a further attribute at a feature level."""
+    table = reserved_attributes.MAILBOX_KINDS
+    count = reserved_attributes.count_towards_limit(table, {*keys, new_key}, level)
+    return count <= limits.ATTRIBUTES_MAX
 
 
 def list_subscriptions(inbox: mailbox_pb2.Mailbox) -> list[str]:
@@ -36,12 +48,13 @@ async def add_subscriptions(mail: AsyncClient, account: str, paths: Sequence[str
     If the attributes of INBOX cannot hold all names, store those that fit and raise NoError.
     """
     keys = [_SUBSCRIBED_PREFIX + path for path in paths[: limits.ATTRIBUTES_MAX]]
+    level = await find_level(mail)
 
     def add(attributes: dict[str, str]) -> None:
         for key in keys:
             used = sum(each.startswith(_SUBSCRIBED_PREFIX) for each in attributes)
-            has_space = used < SUBSCRIPTIONS_MAX and len(attributes) < limits.ATTRIBUTES_MAX
-            if has_space and len(key.encode()) <= limits.ATTRIBUTE_MAX_BYTES:
+            fits = used < SUBSCRIPTIONS_MAX and has_space(attributes, key, level)
+            if fits and len(key.encode()) <= limits.ATTRIBUTE_MAX_BYTES:
                 attributes[key] = ""
 
     if not (await update(mail, account, add)).keys() >= set(keys):
@@ -74,7 +87,12 @@ async def update(
         with suppress(errors.EtagMismatchError):
             if attributes != dict(inbox.attributes):
                 await write_once(
-                    mail.update_mailbox, account, inbox.id, attributes=attributes, etag=inbox.etag
+                    mail.update_mailbox,
+                    account,
+                    inbox.id,
+                    attributes=attributes,
+                    keep_reserved_attributes=False,
+                    etag=inbox.etag,
                 )
             return attributes
     raise NoError("Another connection is changing the subscriptions; try again", "INUSE")

@@ -61,17 +61,21 @@ class DefaultMailboxes:
         self._provided[key] = True
 
 
-def _is_pending(inbox: mailbox_pb2.Mailbox) -> bool:
+async def _is_pending(mail: AsyncClient, inbox: mailbox_pb2.Mailbox) -> bool:
+    if attributes.DEFAULTS_CREATED in inbox.attributes:
+        return False
+    if len(inbox.attributes) < limits.ATTRIBUTES_MAX:
+        return True
     # Without space for the marker, deleted mailboxes would come back at every login.
-    has_space = len(inbox.attributes) < limits.ATTRIBUTES_MAX
-    return has_space and attributes.DEFAULTS_CREATED not in inbox.attributes
+    level = await attributes.find_level(mail)
+    return attributes.has_space(inbox.attributes, attributes.DEFAULTS_CREATED, level)
 
 
 async def _provision(mail: AsyncClient, account: str) -> None:
-    if not _is_pending(await folders.find(mail, account, folders.INBOX)):
+    if not await _is_pending(mail, await folders.find(mail, account, folders.INBOX)):
         return
     existing = await folders.read(mail, account)
-    if not _is_pending(existing.find(folders.INBOX)):
+    if not await _is_pending(mail, existing.find(folders.INBOX)):
         return
     candidates = await _find_candidates(existing)
     for role, name in DEFAULT_MAILBOXES.items():

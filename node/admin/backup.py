@@ -59,6 +59,8 @@ class BackupHost(Protocol):
 
     def stamp_ms(self) -> int: ...
 
+    def settle(self, command: command_pb2.Command) -> None: ...
+
     def admit(self, replica: Replica, command: command_pb2.Command) -> None: ...
 
 
@@ -348,6 +350,7 @@ class BackupService(backup_service_pb2_grpc.BackupServiceServicer):
             self._node, request.account_id, deadline_s
         )
         replica = self._node.replica_for_account(request.account_id)
+        self._node.settle(command)
         self._node.admit(replica, command)
         committed = await replica.propose(command, deadline_s=deadline_s)
         reply = mutations.unwrap_reply(committed)

@@ -156,6 +156,8 @@ def _run_command(txn: Transaction, index: int, command: command_pb2.Command) -> 
         merge_threads=command.merge_threads,
         record_marks=command.record_marks,
         collections_level=command.collections_level,
+        attributes_level=command.attributes_level,
+        has_incarnation=command.HasField("incarnation"),
     )
     try:
         reply = _handle(context, command)

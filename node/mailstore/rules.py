@@ -152,11 +152,8 @@ def _normalize_keyword(keyword: str) -> str:
     return keyword.lower()
 
 
-def normalize_attributes(requested: Iterable[record_pb2.Attribute]) -> list[record_pb2.Attribute]:
-    """Validate attributes and return them sorted by key.
-
-    Duplicate keys, too many attributes and oversized keys or values are rejected.
-    """
+def parse_attributes(requested: Iterable[record_pb2.Attribute]) -> dict[str, str]:
+    """Return attributes by key. Duplicate keys and oversized keys or values are rejected."""
     values_by_key: dict[str, str] = {}
     for attribute in requested:
         longest = max(len(attribute.key.encode()), len(attribute.value.encode()))
@@ -168,8 +165,4 @@ def normalize_attributes(requested: Iterable[record_pb2.Attribute]) -> list[reco
         if attribute.key in values_by_key:
             raise bad_field_error(f"attributes: the key {attribute.key[:64]!r} appears twice")
         values_by_key[attribute.key] = attribute.value
-    if len(values_by_key) > ATTRIBUTES_MAX:
-        raise limit_reached_error("attributes", ATTRIBUTES_MAX)
-    return [
-        record_pb2.Attribute(key=key, value=values_by_key[key]) for key in sorted(values_by_key)
-    ]
+    return values_by_key

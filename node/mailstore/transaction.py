@@ -271,3 +271,5 @@ class CommandContext(NamedTuple):
     merge_threads: bool = False  # A message that refers to several threads merges them.
     record_marks: bool = False  # The change record tells which messages are marked.
     collections_level: int = 0  # The feature level that selects the reserved collections.
+    attributes_level: int = 0  # The feature level that selects the reserved attributes.
+    has_incarnation: bool = False  # The command is conditional on the account's incarnation.

@@ -14,6 +14,7 @@ from mailraft.internal.v1 import command_pb2
 from mailraft.node.mailstore import uid_sets
 from mailraft.v1 import common_pb2, message_pb2
 from mailraft.wire import errors, limits, request_ids, tokens
+from mailraft.wire.reserved_attributes import AttributeTable, count_towards_limit
 
 RECIPIENTS_PER_CALL_MAX = limits.RECIPIENTS_PER_CALL_MAX
 TARGETS_PER_CALL_MAX = limits.TARGETS_PER_CALL_MAX
@@ -138,8 +139,8 @@ def check_size(value: str, field: str, maximum: int, *, minimum: int = 1) -> Non
         raise bad_field_error(field, f"must be {minimum} to {maximum} bytes long")
 
 
-def check_attributes(attributes: Mapping[str, str], field: str) -> None:
-    if len(attributes) > limits.ATTRIBUTES_MAX:
+def check_attributes(attributes: Mapping[str, str], field: str, table: AttributeTable) -> None:
+    if count_towards_limit(table, attributes) > limits.ATTRIBUTES_MAX:
         raise errors.LimitReachedError(
             f"{field}: must contain at most {limits.ATTRIBUTES_MAX} attributes",
             metadata={"limit": "attributes", "max": str(limits.ATTRIBUTES_MAX)},

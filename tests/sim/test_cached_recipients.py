@@ -194,7 +194,9 @@ class Administrator:
         targets = [account.forwards_to] if account.forwards_to else []
         stored = await self.client.get_account(name, consistency=CURRENT)
         attributes = with_forwarding(stored, targets, keep_copy=account.keeps_copy)
-        await self.client.update_account(name, attributes=attributes)
+        await self.client.update_account(
+            name, attributes=attributes, keep_reserved_attributes=False
+        )
 
     async def _toggle_script(self, name):
         account = self.model.accounts[name]

@@ -54,7 +54,7 @@ from mailraft.internal.v1 import backup_service_pb2 as pb
 from mailraft.node.consensus.forcing import count_forced_recoveries
 from mailraft.node.services.convert import to_account, to_attribute_records
 from mailraft.v1 import account_pb2, admin_pb2, cluster_pb2
-from mailraft.wire import errors, limits, tokens
+from mailraft.wire import errors, feature_levels, limits, reserved_attributes, tokens
 from mailraft.wire.data_kinds import Operation, Treatment
 from mailraft.wire.documents import PASSWORDS
 from mailraft.wire.expiry import get_default_ages
@@ -75,8 +75,8 @@ __all__ = [
 # The number of accounts that are restored concurrently.
 CONCURRENT = 8
 # An account that a restore has created has this attribute until its logins are restored too.
-UNFINISHED_ATTRIBUTE = "mailraft.restore.logins"
-_DISPLACED_PREFIX = "replaces "
+UNFINISHED_ATTRIBUTE = reserved_attributes.UNFINISHED_RESTORE
+_DISPLACED_PREFIX = reserved_attributes.DISPLACED_VALUE_PREFIX
 
 ProgressCallback = Callable[[int], None]
 
@@ -593,7 +593,7 @@ async def _create(
     saved = to_account(name, record)
     put_back_quota(saved)
     # These attributes describe an operation that was in progress at the time of the backup.
-    omitted: tuple[str, ...] = ("mailraft.rename.", UNFINISHED_ATTRIBUTE)
+    omitted = (*reserved_attributes.RENAME_MARKS.patterns, UNFINISHED_ATTRIBUTE)
     if name != snapshot.account_id:
         # The owner of another account has not chosen these forwarding addresses or this name.
         omitted += (FORWARD_ATTRIBUTE, PERSONAL_NAME_ATTRIBUTE)
@@ -602,7 +602,8 @@ async def _create(
     }
     if is_marked:
         attributes[UNFINISHED_ATTRIBUTE] = snapshot.account_id
-    if len(attributes) > limits.ATTRIBUTES_MAX:
+    shares_limit = target.map.feature_level < feature_levels.RESERVED_ATTRIBUTES
+    if is_marked and shares_limit and len(attributes) > limits.ATTRIBUTES_MAX:
         # The marker takes the place of an application's attribute, and records its key.
         displaced = max(
             attributes.keys() - {UNFINISHED_ATTRIBUTE},

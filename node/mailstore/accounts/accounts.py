@@ -11,6 +11,7 @@ from mailraft.node.mailstore.accounts.account_change import (
     account_key_prefix,
     open_account,
 )
+from mailraft.node.mailstore.accounts.attributes import build_attributes, update_attributes
 from mailraft.node.mailstore.documents.rows import DocumentRows
 from mailraft.node.mailstore.errors import MailstoreError, limit_reached_error
 from mailraft.node.mailstore.maintenance import retention
@@ -18,6 +19,7 @@ from mailraft.node.mailstore.rights import commands as grant_commands
 from mailraft.node.mailstore.transaction import CommandContext
 from mailraft.v1 import common_pb2, error_pb2
 from mailraft.wire.documents import PUSH_SUBSCRIPTIONS, WEB_SESSIONS
+from mailraft.wire.reserved_attributes import ACCOUNT_KINDS, MAILBOX_KINDS
 
 _ACCOUNT = record_pb2.OBJECT_KIND_ACCOUNT
 _MAILBOX = record_pb2.OBJECT_KIND_MAILBOX
@@ -61,7 +63,7 @@ def create_account(
         quota_messages=command.quota_messages,
         next_mailbox=INBOX,
         next_message=1,
-        attributes=rules.normalize_attributes(command.attributes),
+        attributes=build_attributes(context, ACCOUNT_KINDS, command.attributes),
         undelete_window_ms=command.undelete_window_ms,
         restore_epoch=command.restore_epoch,
         last_uid_validity=command.last_uid_validity,
@@ -114,9 +116,7 @@ def update_account(
     if command.HasField("freeze_ms"):
         record.frozen_until_ms = context.now_ms + command.freeze_ms if command.freeze_ms else 0
     if command.set_attributes:
-        attributes = rules.normalize_attributes(command.attributes)
-        del record.attributes[:]
-        record.attributes.extend(attributes)
+        update_attributes(context, ACCOUNT_KINDS, record, command)
     record.object_modseq = account.modseq
     account.record_updated(_ACCOUNT, 0)
     state = account.close()
@@ -149,7 +149,7 @@ def _add_mailbox(
 ) -> record_pb2.MailboxRecord:
     record = account.record
     name = rules.encode_mailbox_name(command.name)
-    attributes = rules.normalize_attributes(command.attributes)
+    attributes = build_attributes(account.context, MAILBOX_KINDS, command.attributes)
     if record.mailbox_count >= rules.MAILBOXES_PER_ACCOUNT_MAX:
         raise limit_reached_error("mailboxes", rules.MAILBOXES_PER_ACCOUNT_MAX)
     mailbox_change.check_child_depth(account, command.parent)

@@ -14,6 +14,7 @@ from mailraft.node.engine import keys
 from mailraft.node.mailstore import rules
 from mailraft.node.mailstore.accounts import mailbox_tombstones
 from mailraft.node.mailstore.accounts.account_change import AccountChange, open_account
+from mailraft.node.mailstore.accounts.attributes import update_attributes
 from mailraft.node.mailstore.errors import (
     MailstoreError,
     bad_field_error,
@@ -26,6 +27,7 @@ from mailraft.node.mailstore.queries import changes_rows
 from mailraft.node.mailstore.rights import commands as grant_commands
 from mailraft.node.mailstore.transaction import CommandContext
 from mailraft.v1 import common_pb2, error_pb2
+from mailraft.wire.reserved_attributes import MAILBOX_KINDS
 
 _MAILBOX = record_pb2.OBJECT_KIND_MAILBOX
 _TOP_LEVEL = 0  # The parent number of top-level mailboxes.
@@ -56,9 +58,7 @@ def update(context: CommandContext, command: command_pb2.UpdateMailbox) -> comma
     if command.HasField("sort_order"):
         mailbox.sort_order = command.sort_order
     if command.set_attributes:
-        attributes = rules.normalize_attributes(command.attributes)
-        del mailbox.attributes[:]
-        mailbox.attributes.extend(attributes)
+        update_attributes(context, MAILBOX_KINDS, mailbox, command)
     if command.set_retention:
         rule = command.retention if command.HasField("retention") else None
         retention.set_rule(account, mailbox, rule)

@@ -16,6 +16,7 @@ from mailraft.node.services import convert, read_levels, stale_routes, validate
 from mailraft.node.services.accounts import scoped_listing
 from mailraft.node.services.accounts.domain_quota import apply_domain_quota
 from mailraft.node.services.accounts.logins import check_alias_targets
+from mailraft.node.services.accounts.updates import commit_update
 from mailraft.node.services.accounts.usage import UsageCalculator
 from mailraft.node.services.base import HandlerCall, ResponseBudget
 from mailraft.node.services.names.pointers import prepare_name
@@ -25,6 +26,7 @@ from mailraft.v1 import account_pb2 as pb
 from mailraft.v1 import error_pb2
 from mailraft.wire import errors, metadata, tokens
 from mailraft.wire.name_search import is_internal_account
+from mailraft.wire.reserved_attributes import ACCOUNT_KINDS
 from mailraft.wire.server import access
 from mailraft.wire.slots import SLOTS
 
@@ -55,7 +57,7 @@ class AccountHandler:
             raise validate.bad_field_error(
                 "account.account_id", "must be empty or equal account_id"
             )
-        validate.check_attributes(account.attributes, "account.attributes")
+        validate.check_attributes(account.attributes, "account.attributes", ACCOUNT_KINDS)
         if request.replaced_alias_targets:
             check_alias_targets(request.replaced_alias_targets, "replaced_alias_targets")
         action = command_pb2.CreateAccount(
@@ -131,9 +133,7 @@ class AccountHandler:
     ) -> pb.UpdateAccountResponse:
         mutations.validate_request(request)
         action = _build_update_action(request)
-        result = await mutations.commit_action(
-            request, call, "update_account", action, if_object=request.account.etag
-        )
+        result = await commit_update(request, call, "update_account", action, request.account.etag)
         if result.is_pending:
             return pb.UpdateAccountResponse(served=result.served)
         record = result.reply.account
@@ -281,7 +281,7 @@ def _build_update_action(request: pb.UpdateAccountRequest) -> command_pb2.Update
             raise validate.bad_field_error("freeze_ms", f"must be at most {FREEZE_MAX_MS}")
         action.freeze_ms = request.freeze_ms
     if "attributes" in paths:
-        validate.check_attributes(account.attributes, "account.attributes")
+        validate.check_attributes(account.attributes, "account.attributes", ACCOUNT_KINDS)
         action.set_attributes = True
         action.attributes.extend(convert.to_attribute_records(account.attributes.items()))
     return action

@@ -11,12 +11,14 @@ from mailraft.node.mailstore.errors import MailstoreError
 from mailraft.node.mailstore.queries import queries
 from mailraft.node.mailstore.rights.delegate import Delegate
 from mailraft.node.services import convert, stale_routes, validate
+from mailraft.node.services.accounts.updates import commit_update
 from mailraft.node.services.base import HandlerCall
 from mailraft.node.services.rights import grantees
 from mailraft.node.services.writing import mutations
 from mailraft.v1 import common_pb2
 from mailraft.v1 import mailbox_pb2 as pb
 from mailraft.wire import errors, feature_levels, limits
+from mailraft.wire.reserved_attributes import MAILBOX_KINDS
 
 _INBOX = "INBOX"
 _UPDATABLE_FIELDS = (
@@ -39,7 +41,7 @@ async def CreateMailbox(
     mutations.validate_request(request)
     requested = request.mailbox
     validate.check_mailbox_name(requested.name, "mailbox.name")
-    validate.check_attributes(requested.attributes, "mailbox.attributes")
+    validate.check_attributes(requested.attributes, "mailbox.attributes", MAILBOX_KINDS)
     action = command_pb2.CreateMailbox(
         account_id=request.account_id,
         parent=validate.parse_mailbox_id(requested.parent_id) if requested.parent_id else 0,
@@ -69,9 +71,7 @@ async def UpdateMailbox(
     action = _build_update_action(request)
     if action.HasField("name") or action.HasField("parent"):
         _check_inbox(action, request.write_options, call)
-    result = await mutations.commit_action(
-        request, call, "update_mailbox", action, if_object=request.mailbox.etag
-    )
+    result = await commit_update(request, call, "update_mailbox", action, request.mailbox.etag)
     if result.is_pending:
         return pb.UpdateMailboxResponse(served=result.served)
     with stale_routes.after_commit():
@@ -169,7 +169,7 @@ def _build_update_action(request: pb.UpdateMailboxRequest) -> command_pb2.Update
         if requested.HasField("retention"):
             action.retention.CopyFrom(convert.to_retention_rule(requested.retention))
     if "attributes" in paths:
-        validate.check_attributes(requested.attributes, "mailbox.attributes")
+        validate.check_attributes(requested.attributes, "mailbox.attributes", MAILBOX_KINDS)
         action.set_attributes = True
         action.attributes.extend(convert.to_attribute_records(requested.attributes.items()))
     _copy_imported_counters(action, requested, paths)

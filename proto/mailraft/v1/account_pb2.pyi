@@ -199,9 +199,10 @@ class Account(_message.Message):
 
     @_builtins.property
     def attributes(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
-        """Application-defined values that the server stores but does not interpret. At most 64 entries,
-        with keys of 1 to 1,024 bytes and values of 0 to 1,024 bytes. Gateways use the value of
-        `mailraft.personal_name` as the display name of the mail that they compose.
+        """The values of applications, and the reserved attributes that mailraft itself stores and
+        interprets, such as the display name `mailraft.personal_name`. docs/reference/documents.md
+        lists their keys. Applications have at most 64 entries, with keys of 1 to 1,024 bytes and
+        values of 0 to 1,024 bytes. From feature level 8 on, reserved attributes do not count.
         """
 
     @_builtins.property
@@ -707,12 +708,19 @@ class UpdateAccountRequest(_message.Message):
     ACCOUNT_FIELD_NUMBER: _builtins.int
     UPDATE_MASK_FIELD_NUMBER: _builtins.int
     FREEZE_MS_FIELD_NUMBER: _builtins.int
+    KEEP_RESERVED_ATTRIBUTES_FIELD_NUMBER: _builtins.int
     account_id: _builtins.str
     request_id: _builtins.bytes
     freeze_ms: _builtins.int
     """Freezes the account for this long, at most 60,000 ms, and 0 ends a freeze. Writes to a frozen
     account fail with OVERLOADED, except for DeleteAccount and for updates that have this field. A
     rename uses it to copy the last changes. The mask may then be empty. Requires feature level 5.
+    """
+    keep_reserved_attributes: _builtins.bool
+    """Whether the reserved attributes that the new map omits are kept. True requires feature level 8.
+    If false, and below that level, the entire map is replaced. If absent, they are kept unless the
+    update has an etag or `if_in_state` and changes no attributes but those of one of mailraft's
+    features, which is how the commands of 0.8.0 remove them.
     """
     @_builtins.property
     def write_options(self) -> _common_pb2.WriteOptions: ...
@@ -723,8 +731,8 @@ class UpdateAccountRequest(_message.Message):
     @_builtins.property
     def update_mask(self) -> _field_mask_pb2.FieldMask:
         """The fields of `account` to change: quota, quota.max_bytes, quota.max_messages, attributes
-        (replaces the entire map) or undelete_window_ms. An empty mask or an unknown field fails with
-        BAD_FIELD.
+        (replaces all that are not reserved) or undelete_window_ms. An empty mask or an unknown field
+        fails with BAD_FIELD.
         """
 
     def __init__(
@@ -736,14 +744,20 @@ class UpdateAccountRequest(_message.Message):
         account: Global___Account | None = ...,
         update_mask: _field_mask_pb2.FieldMask | None = ...,
         freeze_ms: _builtins.int | None = ...,
+        keep_reserved_attributes: _builtins.bool | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_freeze_ms", b"_freeze_ms", "account", b"account", "freeze_ms", b"freeze_ms", "update_mask", b"update_mask", "write_options", b"write_options"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_freeze_ms", b"_freeze_ms", "_keep_reserved_attributes", b"_keep_reserved_attributes", "account", b"account", "freeze_ms", b"freeze_ms", "keep_reserved_attributes", b"keep_reserved_attributes", "update_mask", b"update_mask", "write_options", b"write_options"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_freeze_ms", b"_freeze_ms", "account", b"account", "account_id", b"account_id", "freeze_ms", b"freeze_ms", "request_id", b"request_id", "update_mask", b"update_mask", "write_options", b"write_options"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_freeze_ms", b"_freeze_ms", "_keep_reserved_attributes", b"_keep_reserved_attributes", "account", b"account", "account_id", b"account_id", "freeze_ms", b"freeze_ms", "keep_reserved_attributes", b"keep_reserved_attributes", "request_id", b"request_id", "update_mask", b"update_mask", "write_options", b"write_options"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__freeze_ms: _TypeAlias = _typing.Literal["freeze_ms"]  # noqa: Y015
     _WhichOneofArgType__freeze_ms: _TypeAlias = _typing.Literal["_freeze_ms", b"_freeze_ms"]  # noqa: Y015
+    _WhichOneofReturnType__keep_reserved_attributes: _TypeAlias = _typing.Literal["keep_reserved_attributes"]  # noqa: Y015
+    _WhichOneofArgType__keep_reserved_attributes: _TypeAlias = _typing.Literal["_keep_reserved_attributes", b"_keep_reserved_attributes"]  # noqa: Y015
+    @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__freeze_ms) -> _WhichOneofReturnType__freeze_ms | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__keep_reserved_attributes) -> _WhichOneofReturnType__keep_reserved_attributes | None: ...
 
 Global___UpdateAccountRequest: _TypeAlias = UpdateAccountRequest  # noqa: Y015
 

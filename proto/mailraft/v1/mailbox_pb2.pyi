@@ -135,8 +135,8 @@ class Mailbox(_message.Message):
 
     @_builtins.property
     def attributes(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
-        """Application-defined values that the server stores but does not interpret. Front ends can keep
-        METADATA (RFC 5464) here. The limits of Account.attributes apply.
+        """The values of applications, such as METADATA (RFC 5464), and the reserved attributes that
+        gateways store in the INBOX. The rules and limits of Account.attributes apply.
         """
 
     @_builtins.property
@@ -484,8 +484,11 @@ class UpdateMailboxRequest(_message.Message):
     WRITE_OPTIONS_FIELD_NUMBER: _builtins.int
     MAILBOX_FIELD_NUMBER: _builtins.int
     UPDATE_MASK_FIELD_NUMBER: _builtins.int
+    KEEP_RESERVED_ATTRIBUTES_FIELD_NUMBER: _builtins.int
     account_id: _builtins.str
     request_id: _builtins.bytes
+    keep_reserved_attributes: _builtins.bool
+    """See UpdateAccountRequest.keep_reserved_attributes."""
     @_builtins.property
     def write_options(self) -> _common_pb2.WriteOptions: ...
     @_builtins.property
@@ -497,7 +500,8 @@ class UpdateMailboxRequest(_message.Message):
     @_builtins.property
     def update_mask(self) -> _field_mask_pb2.FieldMask:
         """The fields of `mailbox` to change: parent_id, name, role, subscribed, sort_order, retention or
-        attributes (replaces the entire map). An empty mask or an unknown field fails with BAD_FIELD.
+        attributes (replaces all that are not reserved). An empty mask or an unknown field fails with
+        BAD_FIELD.
 
         To migrate a mailbox from another server, feature level 3 also allows uid_validity and
         uid_next. uid_validity can be set only before any UID was assigned (otherwise
@@ -518,12 +522,15 @@ class UpdateMailboxRequest(_message.Message):
         write_options: _common_pb2.WriteOptions | None = ...,
         mailbox: Global___Mailbox | None = ...,
         update_mask: _field_mask_pb2.FieldMask | None = ...,
+        keep_reserved_attributes: _builtins.bool | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["mailbox", b"mailbox", "update_mask", b"update_mask", "write_options", b"write_options"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_keep_reserved_attributes", b"_keep_reserved_attributes", "keep_reserved_attributes", b"keep_reserved_attributes", "mailbox", b"mailbox", "update_mask", b"update_mask", "write_options", b"write_options"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["account_id", b"account_id", "mailbox", b"mailbox", "request_id", b"request_id", "update_mask", b"update_mask", "write_options", b"write_options"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_keep_reserved_attributes", b"_keep_reserved_attributes", "account_id", b"account_id", "keep_reserved_attributes", b"keep_reserved_attributes", "mailbox", b"mailbox", "request_id", b"request_id", "update_mask", b"update_mask", "write_options", b"write_options"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__keep_reserved_attributes: _TypeAlias = _typing.Literal["keep_reserved_attributes"]  # noqa: Y015
+    _WhichOneofArgType__keep_reserved_attributes: _TypeAlias = _typing.Literal["_keep_reserved_attributes", b"_keep_reserved_attributes"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__keep_reserved_attributes) -> _WhichOneofReturnType__keep_reserved_attributes | None: ...
 
 Global___UpdateMailboxRequest: _TypeAlias = UpdateMailboxRequest  # noqa: Y015
 

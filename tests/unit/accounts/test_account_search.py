@@ -110,7 +110,7 @@ async def test_index_follows_changes(mail):
     await mail.deliver(b"Subject: a\r\n\r\n", to=["anna", "ben", "news"])
     assert await list_by_kind() == ["anna ben", "news", ""]
     await mail.delete_account("ben", force=True, alias_target="news")
-    await mail.update_account("news", attributes={})
+    await mail.update_account("news", attributes={}, keep_reserved_attributes=False)
     await rename_account(mail, "anna", "hanna", keep_old_address=True)
     assert await list_by_kind() == ["hanna news", "", "anna ben"]
     await mail.create_account("ben", replaced_alias_targets=["news"])
@@ -126,7 +126,7 @@ async def test_a_deletion_needs_no_listing(mail, monkeypatch):
         await mail.create_account(name)
     for name in ("carl", "dora"):
         await mail.update_account(name, attributes={FORWARD_ATTRIBUTE: "x@far.test\nanna"})
-    await mail.update_account("dora", attributes={})
+    await mail.update_account("dora", attributes={}, keep_reserved_attributes=False)
     aliases = {"info": "ANNA+x@a.test", "all": "info carl", "far": "anna@far.test", "b": "annabel"}
     for name, targets in aliases.items():
         await mail.set_alias(name, targets.split())

@@ -84,13 +84,15 @@ async def create_resolver(store):
 async def set_mark(store, name, mark):
     """Replace the mark of an account, and keep its other attributes."""
     attributes = dict((await store.get_account(name)).attributes)
-    await store.update_account(name, attributes=attributes | mark.to_attribute())
+    await store.update_account(
+        name, attributes=attributes | mark.to_attribute(), keep_reserved_attributes=False
+    )
 
 
 async def forward(store, name, *targets, keep_copy=True):
     """Make an account forward its mail."""
     attributes = with_forwarding(await store.get_account(name), targets, keep_copy=keep_copy)
-    await store.update_account(name, attributes=attributes)
+    await store.update_account(name, attributes=attributes, keep_reserved_attributes=False)
 
 
 async def count_messages(store, *names):
@@ -114,7 +116,9 @@ async def test_only_known_users_who_have_not_moved_go_to_the_old_server(store, g
 @pytest.mark.parametrize("mark", ["moving:1:", "moving-back:1:imported", "damaged"])
 async def test_neither_server_gets_the_mail_during_a_move(store, gateway, mark):
     """Postfix accepts the mail, and LMTP defers it."""
-    await store.update_account(MOVED, attributes={MARK_ATTRIBUTE: mark})
+    await store.update_account(
+        MOVED, attributes={MARK_ATTRIBUTE: mark}, keep_reserved_attributes=False
+    )
     assert await gateway.look_up("mailboxes", MOVED) == f"OK {MOVED}"
     assert await gateway.look_up("transports", MOVED) == "NOTFOUND"
     assert await gateway.deliver(MOVED) == 451
@@ -225,7 +229,7 @@ async def test_a_share_gives_no_imap_client_a_uid_of_the_old_server(store, gatew
         await imap.append(shared, message)
         await imap.append("INBOX", message)
         await imap.ok("SELECT INBOX")
-        await store.update_account(STAYING, attributes={})
+        await store.update_account(STAYING, attributes={}, keep_reserved_attributes=False)
         assert "has not moved" in (await imap(f"APPEND {shared} {{}}", message))[-1]
         for command in ("COPY", "MOVE"):
             assert "has not moved" in (await imap(f"{command} 1 {shared}"))[-1]

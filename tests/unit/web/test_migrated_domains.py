@@ -43,6 +43,8 @@ async def test_deleted_mail_is_restored_only_after_the_move(tmp_path, monkeypatc
         refusal = await anna.post(f"{deleted_mail.PATH}/period", hours="1")
         assert (await site.store.get_account(name)).usage.messages == 0
         assert "has not moved" in refusal.text
-        await site.store.update_account(name, attributes=LOCAL_MARK.to_attribute())
+        await site.store.update_account(
+            name, attributes=LOCAL_MARK.to_attribute(), keep_reserved_attributes=False
+        )
         await anna.post(f"{deleted_mail.PATH}/period", hours="1")
         assert (await site.store.get_account(name)).usage.messages == 1

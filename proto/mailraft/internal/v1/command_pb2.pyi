@@ -139,6 +139,7 @@ class Command(_message.Message):
     MERGE_THREADS_FIELD_NUMBER: _builtins.int
     RECORD_MARKS_FIELD_NUMBER: _builtins.int
     COLLECTIONS_LEVEL_FIELD_NUMBER: _builtins.int
+    ATTRIBUTES_LEVEL_FIELD_NUMBER: _builtins.int
     CREATE_ACCOUNT_FIELD_NUMBER: _builtins.int
     UPDATE_ACCOUNT_FIELD_NUMBER: _builtins.int
     CREATE_MAILBOX_FIELD_NUMBER: _builtins.int
@@ -209,6 +210,10 @@ class Command(_message.Message):
     collections_level: _builtins.int
     """The collections that mailraft.wire.documents reserves at this feature level do not count
     towards the limit of an account. With 0, all collections count.
+    """
+    attributes_level: _builtins.int
+    """The attributes that mailraft.wire.reserved_attributes declares at this feature level are
+    reserved. With 0, none is.
     """
     @_builtins.property
     def incarnation(self) -> Global___Incarnation:
@@ -304,6 +309,7 @@ class Command(_message.Message):
         merge_threads: _builtins.bool = ...,
         record_marks: _builtins.bool = ...,
         collections_level: _builtins.int = ...,
+        attributes_level: _builtins.int = ...,
         create_account: Global___CreateAccount | None = ...,
         update_account: Global___UpdateAccount | None = ...,
         create_mailbox: Global___CreateMailbox | None = ...,
@@ -341,7 +347,7 @@ class Command(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "adjust_clock", b"adjust_clock", "append", b"append", "begin_upload", b"begin_upload", "cold", b"cold", "collect_bodies", b"collect_bodies", "copy_messages", b"copy_messages", "create_account", b"create_account", "create_mailbox", b"create_mailbox", "delete_account", b"delete_account", "delete_mailbox", b"delete_mailbox", "deliver", b"deliver", "derive_again", b"derive_again", "do_chore", b"do_chore", "drop_upload", b"drop_upload", "expire_messages", b"expire_messages", "expunge_messages", b"expunge_messages", "incarnation", b"incarnation", "modify_keywords", b"modify_keywords", "move_messages", b"move_messages", "purge_expunged", b"purge_expunged", "read_barrier", b"read_barrier", "record_login", b"record_login", "reset_request_count", b"reset_request_count", "set_alias", b"set_alias", "set_password", b"set_password", "set_rights", b"set_rights", "split", b"split", "start_feed", b"start_feed", "undelete_messages", b"undelete_messages", "update_account", b"update_account", "update_mailbox", b"update_mailbox", "update_memberships", b"update_memberships", "update_name_pointers", b"update_name_pointers", "upload_part", b"upload_part", "write_documents", b"write_documents"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "adjust_clock", b"adjust_clock", "append", b"append", "begin_upload", b"begin_upload", "body_base", b"body_base", "body_count", b"body_count", "close_disabled_team", b"close_disabled_team", "cold", b"cold", "collect_bodies", b"collect_bodies", "collections_level", b"collections_level", "copy_messages", b"copy_messages", "create_account", b"create_account", "create_mailbox", b"create_mailbox", "delete_account", b"delete_account", "delete_mailbox", b"delete_mailbox", "deliver", b"deliver", "derive_again", b"derive_again", "do_chore", b"do_chore", "drop_upload", b"drop_upload", "expire_messages", b"expire_messages", "expunge_messages", b"expunge_messages", "fingerprint", b"fingerprint", "grantee_ids", b"grantee_ids", "incarnation", b"incarnation", "merge_threads", b"merge_threads", "modify_keywords", b"modify_keywords", "move_messages", b"move_messages", "purge_expunged", b"purge_expunged", "read_barrier", b"read_barrier", "record_login", b"record_login", "record_marks", b"record_marks", "request_id", b"request_id", "reset_request_count", b"reset_request_count", "set_alias", b"set_alias", "set_password", b"set_password", "set_rights", b"set_rights", "split", b"split", "start_feed", b"start_feed", "step_messages", b"step_messages", "time_ms", b"time_ms", "undelete_messages", b"undelete_messages", "undelete_window_ms", b"undelete_window_ms", "update_account", b"update_account", "update_mailbox", b"update_mailbox", "update_memberships", b"update_memberships", "update_name_pointers", b"update_name_pointers", "upload_part", b"upload_part", "write_documents", b"write_documents"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "adjust_clock", b"adjust_clock", "append", b"append", "attributes_level", b"attributes_level", "begin_upload", b"begin_upload", "body_base", b"body_base", "body_count", b"body_count", "close_disabled_team", b"close_disabled_team", "cold", b"cold", "collect_bodies", b"collect_bodies", "collections_level", b"collections_level", "copy_messages", b"copy_messages", "create_account", b"create_account", "create_mailbox", b"create_mailbox", "delete_account", b"delete_account", "delete_mailbox", b"delete_mailbox", "deliver", b"deliver", "derive_again", b"derive_again", "do_chore", b"do_chore", "drop_upload", b"drop_upload", "expire_messages", b"expire_messages", "expunge_messages", b"expunge_messages", "fingerprint", b"fingerprint", "grantee_ids", b"grantee_ids", "incarnation", b"incarnation", "merge_threads", b"merge_threads", "modify_keywords", b"modify_keywords", "move_messages", b"move_messages", "purge_expunged", b"purge_expunged", "read_barrier", b"read_barrier", "record_login", b"record_login", "record_marks", b"record_marks", "request_id", b"request_id", "reset_request_count", b"reset_request_count", "set_alias", b"set_alias", "set_password", b"set_password", "set_rights", b"set_rights", "split", b"split", "start_feed", b"start_feed", "step_messages", b"step_messages", "time_ms", b"time_ms", "undelete_messages", b"undelete_messages", "undelete_window_ms", b"undelete_window_ms", "update_account", b"update_account", "update_mailbox", b"update_mailbox", "update_memberships", b"update_memberships", "update_name_pointers", b"update_name_pointers", "upload_part", b"upload_part", "write_documents", b"write_documents"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType_action: _TypeAlias = _typing.Literal["create_account", "update_account", "create_mailbox", "deliver", "append", "read_barrier", "modify_keywords", "update_memberships", "move_messages", "copy_messages", "expunge_messages", "undelete_messages", "update_mailbox", "delete_mailbox", "delete_account", "do_chore", "collect_bodies", "purge_expunged", "begin_upload", "upload_part", "drop_upload", "set_password", "set_alias", "derive_again", "write_documents", "record_login", "split", "cold", "reset_request_count", "update_name_pointers", "set_rights", "adjust_clock", "start_feed", "expire_messages"]  # noqa: Y015
     _WhichOneofArgType_action: _TypeAlias = _typing.Literal["action", b"action"]  # noqa: Y015
@@ -447,11 +453,12 @@ class UpdateAccount(_message.Message):
     END_WEB_SESSIONS_FIELD_NUMBER: _builtins.int
     END_PUSH_SUBSCRIPTIONS_FIELD_NUMBER: _builtins.int
     REVOKE_LOGINS_FIELD_NUMBER: _builtins.int
+    KEEP_RESERVED_ATTRIBUTES_FIELD_NUMBER: _builtins.int
     account_id: _builtins.str
     quota_bytes: _builtins.int
     quota_messages: _builtins.int
     set_attributes: _builtins.bool
-    """If `set_attributes` is true, `attributes` replaces all attributes."""
+    """If `set_attributes` is true, `attributes` replaces the attributes that are not reserved."""
     undelete_window_ms: _builtins.int
     disabled: _builtins.bool
     freeze_ms: _builtins.int
@@ -462,6 +469,8 @@ class UpdateAccount(_message.Message):
     """If true, a change of `disabled` deletes the documents that hold its push subscriptions."""
     revoke_logins: _builtins.bool
     """If true, a change of `disabled` sets LastLoginRecord.disabled_modseq."""
+    keep_reserved_attributes: _builtins.bool
+    """See mailraft.v1.UpdateAccountRequest.keep_reserved_attributes."""
     @_builtins.property
     def attributes(self) -> _containers.RepeatedCompositeFieldContainer[_record_pb2.Attribute]: ...
     @_builtins.property
@@ -490,15 +499,18 @@ class UpdateAccount(_message.Message):
         end_web_sessions: _builtins.bool = ...,
         end_push_subscriptions: _builtins.bool = ...,
         revoke_logins: _builtins.bool = ...,
+        keep_reserved_attributes: _builtins.bool | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_disabled", b"_disabled", "_freeze_ms", b"_freeze_ms", "_quota_bytes", b"_quota_bytes", "_quota_messages", b"_quota_messages", "_undelete_window_ms", b"_undelete_window_ms", "disabled", b"disabled", "freeze_ms", b"freeze_ms", "if_in_state", b"if_in_state", "if_object", b"if_object", "quota_bytes", b"quota_bytes", "quota_messages", b"quota_messages", "undelete_window_ms", b"undelete_window_ms"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_disabled", b"_disabled", "_freeze_ms", b"_freeze_ms", "_keep_reserved_attributes", b"_keep_reserved_attributes", "_quota_bytes", b"_quota_bytes", "_quota_messages", b"_quota_messages", "_undelete_window_ms", b"_undelete_window_ms", "disabled", b"disabled", "freeze_ms", b"freeze_ms", "if_in_state", b"if_in_state", "if_object", b"if_object", "keep_reserved_attributes", b"keep_reserved_attributes", "quota_bytes", b"quota_bytes", "quota_messages", b"quota_messages", "undelete_window_ms", b"undelete_window_ms"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_disabled", b"_disabled", "_freeze_ms", b"_freeze_ms", "_quota_bytes", b"_quota_bytes", "_quota_messages", b"_quota_messages", "_undelete_window_ms", b"_undelete_window_ms", "account_id", b"account_id", "attributes", b"attributes", "disabled", b"disabled", "end_push_subscriptions", b"end_push_subscriptions", "end_web_sessions", b"end_web_sessions", "freeze_ms", b"freeze_ms", "if_in_state", b"if_in_state", "if_object", b"if_object", "quota_bytes", b"quota_bytes", "quota_messages", b"quota_messages", "revoke_logins", b"revoke_logins", "set_attributes", b"set_attributes", "undelete_window_ms", b"undelete_window_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_disabled", b"_disabled", "_freeze_ms", b"_freeze_ms", "_keep_reserved_attributes", b"_keep_reserved_attributes", "_quota_bytes", b"_quota_bytes", "_quota_messages", b"_quota_messages", "_undelete_window_ms", b"_undelete_window_ms", "account_id", b"account_id", "attributes", b"attributes", "disabled", b"disabled", "end_push_subscriptions", b"end_push_subscriptions", "end_web_sessions", b"end_web_sessions", "freeze_ms", b"freeze_ms", "if_in_state", b"if_in_state", "if_object", b"if_object", "keep_reserved_attributes", b"keep_reserved_attributes", "quota_bytes", b"quota_bytes", "quota_messages", b"quota_messages", "revoke_logins", b"revoke_logins", "set_attributes", b"set_attributes", "undelete_window_ms", b"undelete_window_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__disabled: _TypeAlias = _typing.Literal["disabled"]  # noqa: Y015
     _WhichOneofArgType__disabled: _TypeAlias = _typing.Literal["_disabled", b"_disabled"]  # noqa: Y015
     _WhichOneofReturnType__freeze_ms: _TypeAlias = _typing.Literal["freeze_ms"]  # noqa: Y015
     _WhichOneofArgType__freeze_ms: _TypeAlias = _typing.Literal["_freeze_ms", b"_freeze_ms"]  # noqa: Y015
+    _WhichOneofReturnType__keep_reserved_attributes: _TypeAlias = _typing.Literal["keep_reserved_attributes"]  # noqa: Y015
+    _WhichOneofArgType__keep_reserved_attributes: _TypeAlias = _typing.Literal["_keep_reserved_attributes", b"_keep_reserved_attributes"]  # noqa: Y015
     _WhichOneofReturnType__quota_bytes: _TypeAlias = _typing.Literal["quota_bytes"]  # noqa: Y015
     _WhichOneofArgType__quota_bytes: _TypeAlias = _typing.Literal["_quota_bytes", b"_quota_bytes"]  # noqa: Y015
     _WhichOneofReturnType__quota_messages: _TypeAlias = _typing.Literal["quota_messages"]  # noqa: Y015
@@ -509,6 +521,8 @@ class UpdateAccount(_message.Message):
     def WhichOneof(self, oneof_group: _WhichOneofArgType__disabled) -> _WhichOneofReturnType__disabled | None: ...
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__freeze_ms) -> _WhichOneofReturnType__freeze_ms | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__keep_reserved_attributes) -> _WhichOneofReturnType__keep_reserved_attributes | None: ...
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__quota_bytes) -> _WhichOneofReturnType__quota_bytes | None: ...
     @_typing.overload
@@ -591,6 +605,7 @@ class UpdateMailbox(_message.Message):
     UID_NEXT_FIELD_NUMBER: _builtins.int
     MODSEQ_FLOOR_FIELD_NUMBER: _builtins.int
     RECORD_ROLE_CHANGE_FIELD_NUMBER: _builtins.int
+    KEEP_RESERVED_ATTRIBUTES_FIELD_NUMBER: _builtins.int
     account_id: _builtins.str
     mailbox: _builtins.int
     parent: _builtins.int
@@ -601,7 +616,7 @@ class UpdateMailbox(_message.Message):
     subscribed: _builtins.bool
     sort_order: _builtins.int
     set_attributes: _builtins.bool
-    """If `set_attributes` is true, `attributes` replaces all attributes."""
+    """If `set_attributes` is true, `attributes` replaces the attributes that are not reserved."""
     set_retention: _builtins.bool
     """If `set_retention` is true, `retention` replaces the rule, or removes it if absent."""
     uid_validity: _builtins.int
@@ -616,6 +631,8 @@ class UpdateMailbox(_message.Message):
     """
     record_role_change: _builtins.bool
     """If true, a change of the role sets MailboxRecord.role_changed_ms."""
+    keep_reserved_attributes: _builtins.bool
+    """See mailraft.v1.UpdateAccountRequest.keep_reserved_attributes."""
     @_builtins.property
     def attributes(self) -> _containers.RepeatedCompositeFieldContainer[_record_pb2.Attribute]: ...
     @_builtins.property
@@ -646,11 +663,14 @@ class UpdateMailbox(_message.Message):
         uid_next: _builtins.int = ...,
         modseq_floor: _builtins.int = ...,
         record_role_change: _builtins.bool = ...,
+        keep_reserved_attributes: _builtins.bool | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_name", b"_name", "_parent", b"_parent", "_role", b"_role", "_sort_order", b"_sort_order", "_subscribed", b"_subscribed", "if_in_state", b"if_in_state", "if_object", b"if_object", "name", b"name", "parent", b"parent", "retention", b"retention", "role", b"role", "sort_order", b"sort_order", "subscribed", b"subscribed"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_keep_reserved_attributes", b"_keep_reserved_attributes", "_name", b"_name", "_parent", b"_parent", "_role", b"_role", "_sort_order", b"_sort_order", "_subscribed", b"_subscribed", "if_in_state", b"if_in_state", "if_object", b"if_object", "keep_reserved_attributes", b"keep_reserved_attributes", "name", b"name", "parent", b"parent", "retention", b"retention", "role", b"role", "sort_order", b"sort_order", "subscribed", b"subscribed"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_name", b"_name", "_parent", b"_parent", "_role", b"_role", "_sort_order", b"_sort_order", "_subscribed", b"_subscribed", "account_id", b"account_id", "attributes", b"attributes", "if_in_state", b"if_in_state", "if_object", b"if_object", "mailbox", b"mailbox", "modseq_floor", b"modseq_floor", "name", b"name", "parent", b"parent", "record_role_change", b"record_role_change", "retention", b"retention", "role", b"role", "set_attributes", b"set_attributes", "set_retention", b"set_retention", "sort_order", b"sort_order", "subscribed", b"subscribed", "uid_next", b"uid_next", "uid_validity", b"uid_validity"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_keep_reserved_attributes", b"_keep_reserved_attributes", "_name", b"_name", "_parent", b"_parent", "_role", b"_role", "_sort_order", b"_sort_order", "_subscribed", b"_subscribed", "account_id", b"account_id", "attributes", b"attributes", "if_in_state", b"if_in_state", "if_object", b"if_object", "keep_reserved_attributes", b"keep_reserved_attributes", "mailbox", b"mailbox", "modseq_floor", b"modseq_floor", "name", b"name", "parent", b"parent", "record_role_change", b"record_role_change", "retention", b"retention", "role", b"role", "set_attributes", b"set_attributes", "set_retention", b"set_retention", "sort_order", b"sort_order", "subscribed", b"subscribed", "uid_next", b"uid_next", "uid_validity", b"uid_validity"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__keep_reserved_attributes: _TypeAlias = _typing.Literal["keep_reserved_attributes"]  # noqa: Y015
+    _WhichOneofArgType__keep_reserved_attributes: _TypeAlias = _typing.Literal["_keep_reserved_attributes", b"_keep_reserved_attributes"]  # noqa: Y015
     _WhichOneofReturnType__name: _TypeAlias = _typing.Literal["name"]  # noqa: Y015
     _WhichOneofArgType__name: _TypeAlias = _typing.Literal["_name", b"_name"]  # noqa: Y015
     _WhichOneofReturnType__parent: _TypeAlias = _typing.Literal["parent"]  # noqa: Y015
@@ -661,6 +681,8 @@ class UpdateMailbox(_message.Message):
     _WhichOneofArgType__sort_order: _TypeAlias = _typing.Literal["_sort_order", b"_sort_order"]  # noqa: Y015
     _WhichOneofReturnType__subscribed: _TypeAlias = _typing.Literal["subscribed"]  # noqa: Y015
     _WhichOneofArgType__subscribed: _TypeAlias = _typing.Literal["_subscribed", b"_subscribed"]  # noqa: Y015
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__keep_reserved_attributes) -> _WhichOneofReturnType__keep_reserved_attributes | None: ...
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__name) -> _WhichOneofReturnType__name | None: ...
     @_typing.overload

@@ -207,7 +207,9 @@ async def test_a_marker_that_was_set_later_returns_no_password(site):
     await site.client.set_password("alice", HASH)
     await site.back_up()
     await site.client.delete_password("alice")
-    await site.client.update_account("alice", attributes={UNFINISHED_ATTRIBUTE: "alice"})
+    await site.client.update_account(
+        "alice", attributes={UNFINISHED_ATTRIBUTE: "alice"}, keep_reserved_attributes=False
+    )
     assert "may have been revoked" in (await site.restore("alice")).notes[0]
     assert not await site.client.list_passwords("alice")
 
@@ -245,3 +247,22 @@ async def test_lost_mail_is_restored_to_many_accounts(site, names):
     assert [(each.account_id, each.mailboxes) for each in result.accounts] == [("alice", 1)]
     assert sorted(each.split()[0] for each in result.notes) == ["gone", "reused"]
     assert len(await client.list_mailboxes("reused")) == 1
+
+
+async def test_a_restore_has_the_attributes_of_mailraft_and_of_applications(site):
+    """Together they exceed the limit of either. A mailbox of another account keeps its own."""
+    client = site.client
+    own = {f"key{number}": "value" for number in range(limits.ATTRIBUTES_MAX)}
+    of_account = own | {"mailraft.migration": "moved::"}
+    of_inbox = own | {"imap-subscribed:Gone": ""}
+    await client.create_account("bob", attributes=of_account)
+    await client.update_mailbox("bob", "INBOX", attributes=of_inbox)
+    await client.create_mailbox("bob", "Orders")
+    orders = await client.create_mailbox("alice", "Orders", attributes=own)
+    await site.back_up()
+    await client.delete_account("bob")
+    await site.restore("bob")
+    assert dict((await client.get_account("bob")).attributes) == of_account
+    assert dict((await client.get_mailbox("bob", "INBOX")).attributes) == of_inbox
+    await site.restore("bob", into="alice")
+    assert dict((await client.get_mailbox("alice", orders.id)).attributes) == own

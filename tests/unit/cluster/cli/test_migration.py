@@ -263,16 +263,18 @@ def test_an_account_with_imported_mail_does_not_move_without_an_import(site):
 def test_a_killed_command_can_be_repeated_or_undone(site):
     """Either command continues from the mark that the other one has left."""
     for account in (ANNA, BERT):
-        site.client.update_account(account, attributes={MARK_ATTRIBUTE: "moving:killed:"})
+        site.client.update_account(
+            account, attributes={MARK_ATTRIBUTE: "moving:killed:"}, keep_reserved_attributes=False
+        )
     site.move(ANNA)
     site.move_back(BERT)
     assert site.read_stages() == {ANNA: "moved", BERT: "not-moved"}
     checksum = site.client.get_account(ANNA).attributes[MARK_ATTRIBUTE].rpartition(":")[2]
     interrupted = {MARK_ATTRIBUTE: f"moving-back:killed:{checksum}"}
-    site.client.update_account(ANNA, attributes=interrupted)
+    site.client.update_account(ANNA, attributes=interrupted, keep_reserved_attributes=False)
     site.move(ANNA)
     assert site.read_stages()[ANNA] == "moved"
-    site.client.update_account(ANNA, attributes=interrupted)
+    site.client.update_account(ANNA, attributes=interrupted, keep_reserved_attributes=False)
     site.move_back(ANNA)
     assert site.read_stages()[ANNA] == "not-moved"
 
@@ -280,7 +282,12 @@ def test_a_killed_command_can_be_repeated_or_undone(site):
 def test_a_command_that_was_overtaken_does_not_finish(site, monkeypatch):
     """The later command has not waited for its deliveries yet."""
     overtaken = {MARK_ATTRIBUTE: "moving:other:"}
-    run_after_hold(monkeypatch, lambda: site.client.update_account(ANNA, attributes=overtaken))
+    run_after_hold(
+        monkeypatch,
+        lambda: site.client.update_account(
+            ANNA, attributes=overtaken, keep_reserved_attributes=False
+        ),
+    )
     assert "another command" in site.move(ANNA, fails=True)
     assert dict(site.client.get_account(ANNA).attributes) == overtaken
 

@@ -96,5 +96,5 @@ async def test_a_back_end_cannot_log_in_to_a_team(store, hook):
     hook.users["sales"] = "sales"
     async with run_login_gateway(store, LoginOptions([hook.create_backend()])) as gateway:
         assert await gateway.log_in("postfix_sasl", "sales", HOOK_PASSWORD) == "failed"
-        await store.update_account("sales", attributes={})
+        await store.update_account("sales", attributes={}, keep_reserved_attributes=False)
         assert await gateway.log_in("postfix_sasl", "sales", HOOK_PASSWORD) == "ok"

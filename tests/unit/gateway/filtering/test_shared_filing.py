@@ -278,7 +278,9 @@ async def test_nothing_is_filed_into_an_account_that_has_not_moved(store, gatewa
     assert (await user.count_messages(), await count_messages(store, owner_id)) == (KEPT, 0)
     assert len(await store.list_mailboxes(owner_id)) == 1
     assert "has not moved" in (await user.read_errors())[0]
-    await store.update_account(owner_id, attributes=LOCAL_MARK.to_attribute())
+    await store.update_account(
+        owner_id, attributes=LOCAL_MARK.to_attribute(), keep_reserved_attributes=False
+    )
     await deliver(gateway, user)
     assert await count_messages(store, owner_id) == 2
     await DomainStore(store).delete(record)

@@ -20,7 +20,7 @@ async def test_an_account_that_has_not_moved_is_shared_read_only(site, monkeypat
     member = await site.add_user("member@shared.example", attributes=LOCAL_MARK.to_attribute())
     await site.share(owner.name, member.name, "lrswi")
     assert "id" in await member.create("Email", owner.make_draft(), accountId=owner.account_id)
-    await site.store.update_account(owner.name, attributes={})
+    await site.store.update_account(owner.name, attributes={}, keep_reserved_attributes=False)
     create = {"new": owner.make_draft()}
     refusal = await member.fail("Email/set", create=create, accountId=owner.account_id)
     assert refusal == "accountReadOnly"

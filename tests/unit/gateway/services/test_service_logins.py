@@ -102,7 +102,9 @@ async def test_a_refusal_reveals_nothing_without_the_password(site, admin):
 async def test_a_user_who_has_not_moved_counts_as_disabled(site, admin):
     """A service would otherwise store mail in a mailbox whose UIDs the old server assigns."""
     await DomainStore(admin).create(DomainRecord("example.org", old_server="old.example:24"))
-    await admin.update_account(BEN, attributes=LOCAL_MARK.to_attribute())
+    await admin.update_account(
+        BEN, attributes=LOCAL_MARK.to_attribute(), keep_reserved_attributes=False
+    )
     await site.start_gateway()
     await admin.change_password(ANNA, PASSWORD)
     assert (await admin.resolve_user(BEN)).principal.account_id == BEN
