@@ -34,6 +34,7 @@ Reports:
   report_senders    decides from the header whether a message may be a report
   report_parts      divides a report into its sections
   report_text       reads a bounce that has only an explanation
+  returned_header   finds the returned header in a report, and reads its fields
   status_codes      finds enhanced status codes, and tells permanent from temporary failures
 
 IMAP:

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from itertools import islice
 from typing import Final, NamedTuple
 
-from mailraft.mime import charsets, fields
+from mailraft.mime import charsets, fields, returned_header
 from mailraft.mime.html_lines import convert_to_lines
 from mailraft.mime.multipart import split_multipart
 from mailraft.mime.transfer import decode_body
@@ -33,10 +33,7 @@ _RETURNED_TYPES: Final = (
     "text/rfc822-header",
     "text/rfc822-headers",
 )
-# A header within a text begins with one of these fields at the latest.
-_RETURNED_HEADER: Final = re.compile(
-    r"^[ \t]{0,8}(?:received|return-path|dkim-signature|message-id):", re.IGNORECASE | re.MULTILINE
-)
+_FIRST_DELIMITER: Final = re.compile(rb"\n--(\S{1,200}+)\r?\ncontent-", re.IGNORECASE)
 
 
 @dataclass(slots=True)
@@ -46,7 +43,7 @@ class ReportParts:
     explanation: str = ""
     status: bytes = b""  # This is the content of message/delivery-status.
     feedback: bytes = b""  # This is the content of message/feedback-report.
-    returned: bytes = b""  # This is the beginning of the returned message.
+    returned: str = ""  # This is the beginning of the returned message.
     is_disposition: bool = False  # A read receipt (RFC 8098) concerns mail that has arrived.
 
 
@@ -72,14 +69,14 @@ def split_report(raw: bytes) -> ReportParts:
         elif leaf.media_type.endswith("disposition-notification"):
             parts.is_disposition = True
         elif leaf.media_type in _RETURNED_TYPES:
-            parts.returned = parts.returned or leaf.decode(HEADER_MAX_BYTES).lstrip()
+            returned = leaf.decode(HEADER_MAX_BYTES).decode(errors="replace")
+            parts.returned = parts.returned or returned.replace("\r\n", "\n").lstrip("\n").rstrip()
         elif leaf.media_type.startswith("text/") and not parts.returned:
             texts.append(leaf)
     text = _join_texts(texts)
-    header = _RETURNED_HEADER.search(text)
-    offset = header.start() if header else len(text)
+    offset = returned_header.find_start(text)
     parts.explanation = text[:offset]
-    parts.returned = parts.returned or text[offset:].lstrip().encode(errors="replace")
+    parts.returned = parts.returned or text[offset:]
     return parts
 
 
@@ -91,6 +88,8 @@ def _list_leaves(raw: bytes, level: int) -> Iterator[_Leaf]:
         if level == _LEVELS_MAX:
             return
         boundary = fields.find_boundary(parameter_text)
+        if not boundary and (delimiter := _FIRST_DELIMITER.search(raw, 0, HEADER_MAX_BYTES)):
+            boundary = delimiter[1]  # A wrongly folded Content-Type loses its parameter.
         ranges = list(split_multipart(raw, boundary, offset, len(raw), _DELIMITERS_MAX))
         for start, end in ranges[:_PARTS_MAX]:
             yield from _list_leaves(raw[start:end], level + 1)

@@ -8,9 +8,19 @@ from typing import Final
 # The context excludes the parts of an IP address or of a version number.
 _STATUS_CODE: Final = re.compile(r"(?<![\w.])[245]\.[0-7]\.[0-9]{1,3}(?!\.?[0-9])")
 _REPLY_CODE: Final = re.compile(r"(?<![\w./-])([45])[0-7][0-9](?=[ ,:]|-[^0-9])")
+# A word within a URL, an address or a host name is no reason.
+_NAME: Final = re.compile(r"https?://\S++|(?<![\w+-])[\w+-]++(?:[.@][\w+-]++)+")
 _MAILBOX_FULL: Final = re.compile(
-    r"mail ?(?:box|folder) (?:is )?full|over ?quota|quota exceeded|exceeded (?:\w+ )?quota"
+    r"\b(?:over|disk|mail)?quota(?:exceeded|\b)|\bfull (?:mail ?|in)box"
+    r"|(?:box|folder|maildir|account|disk|storage)[ _]*+"
+    r"(?:(?:is|was|currently|temporarily) )*full\b"
+    r"|(?:not (?:have )?enough|insufficient|out of|\bno) (?:\w++ )?(?:space|storage)"
+    r"|exceed\w*+ (?:\w++ ){0,2}storage|storage (?:\w++ )?(?:exceeded|reached)"
+    r"|mailbox (?:size |limit |has )*(?:exceed|reached)|too many messages (?:on|in) the"
 )
+# Each match of that pattern has one of these words, which are much faster to find.
+_MAILBOX_FULL_WORDS: Final = ("quota", "full", "space", "storage", "exceed", "reached", "many")
+_SENDING_QUOTA: Final = re.compile(r"\b(?:send(?:ing|er)|relay|hourly|daily) (?:\w++ )?quota")
 _EXPIRED: Final = re.compile(
     r"retry time(?:out)? (?:exceeded|not reached)|in the queue too long"
     r"|(?:message|envelope|delivery time) (?:has )?expired|could not deliver for the last"
@@ -34,22 +44,38 @@ _BAD_ADDRESS: Final = re.compile(
 _OTHER_CAUSE: Final = re.compile(
     r"\bsender(?:'s)? (?:address|domain|verif|rejected|denied|unknown)|\b(?:helo|ehlo) command"
     r"|client host|in reply to mail from|after mail from|\bat a rate\b|rate limit"
+    # Some servers report every refusal of RCPT as 5.1.1, and only the text has the cause.
+    r"|\b(?:unknown|invalid|bad|no such) sender|\bfrom:? (?:address|header)|\breturn[- ]path"
+    r"|\b(?:size|quota|too (?:large|big|many|fast)|content(?!-)|attachments?|virus"
+    r"|malware|spam|phishing|unsolicited|polic(?:y|ies)|preferences|reputation|blocked"
+    r"|banned|prohibited|spf|dkim|dmarc"
+    r"|(?:black|block|deny|gr[ae]y) ?list\w*+|rbl|dnsbl|ptr|reverse dns|your ip|ip address"
+    r"|(?:start)?tls|(?:un)?auth(?:enticat|ori[sz])\w++|access denied|not (?:permitted|allowed to)"
+    r"|relaying|relay denied|(?:to|not) relay|loops?|temporar(?:y|ily)|try (?:again )?later)\b"
 )
+_BLOCK_LIST: Final = re.compile(r"\b(?:spamhaus|spamcop)\b")
 
 
 def is_bad_address(status_code: str, diagnostic: str) -> bool:
     """Return whether a failure says that the recipient's address accepts no mail at all."""
-    lowered = diagnostic.lower()
-    if _OTHER_CAUSE.search(lowered) or _MAILBOX_FULL.search(lowered):
+    lowered = _normalize(diagnostic)
+    if _OTHER_CAUSE.search(_NAME.sub("", lowered)) or _BLOCK_LIST.search(lowered):
+        return False
+    if _is_mailbox_full(diagnostic):
+        return False
+    # The code of the refusing server outweighs the code that the reporting server has chosen.
+    if any(each not in _BAD_ADDRESS_CODES + _VAGUE_CODES for each in _list_codes(diagnostic)):
         return False
     if status_code in _VAGUE_CODES:
         return _BAD_ADDRESS.search(lowered) is not None
     return status_code in _BAD_ADDRESS_CODES
 
 
-def is_permanent(status_code: str) -> bool:
+def is_permanent(status_code: str, diagnostic: str = "") -> bool:
     """Return whether the same mail would fail again later. A failure without a code would."""
-    return not status_code.startswith("4.") and status_code not in _TRANSIENT_CONDITIONS
+    if status_code.startswith("4.") or status_code in _TRANSIENT_CONDITIONS:
+        return False
+    return not _is_mailbox_full(diagnostic)
 
 
 def select_status_code(reported: str, diagnostic: str) -> str:
@@ -57,17 +83,36 @@ def select_status_code(reported: str, diagnostic: str) -> str:
 
     Many servers report 5.0.0 or no code at all, and leave the reason to the diagnostic text.
     """
+    if reported in ("5.1.0", "5.2.0", "5.3.0") and _is_mailbox_full(diagnostic):
+        return "5.2.2"
     if reported and not reported.endswith(".0.0"):
         return reported
-    codes = [each for each in _STATUS_CODE.findall(diagnostic) if not each.startswith("2")]
+    codes = _list_codes(diagnostic)
     for code in codes:
         if not code.endswith(".0.0"):
-            return str(code)
+            return code
     reply = _REPLY_CODE.search(diagnostic)
     generic = reported or next(iter(codes), "") or (f"{reply[1]}.0.0" if reply else "")
-    lowered = diagnostic.lower()
-    if _MAILBOX_FULL.search(lowered):
+    if _is_mailbox_full(diagnostic):
         return "5.2.2" if generic.startswith("5") else "4.2.2"
-    if _EXPIRED.search(lowered):
+    if _EXPIRED.search(_normalize(diagnostic)):
         return "4.4.7"
     return generic
+
+
+def _is_mailbox_full(diagnostic: str) -> bool:
+    if ".2.2" in diagnostic and any(each.endswith(".2.2") for each in _list_codes(diagnostic)):
+        return True
+    lowered = _normalize(diagnostic)
+    if not any(each in lowered for each in _MAILBOX_FULL_WORDS):
+        return False
+    words = _NAME.sub("", lowered)
+    return _MAILBOX_FULL.search(words) is not None and not _SENDING_QUOTA.search(words)
+
+
+def _list_codes(diagnostic: str) -> list[str]:
+    return [each for each in _STATUS_CODE.findall(diagnostic) if not each.startswith("2")]
+
+
+def _normalize(diagnostic: str) -> str:
+    return " ".join(diagnostic.lower().split())

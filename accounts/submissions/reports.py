@@ -16,6 +16,7 @@ from mailraft.accounts.submissions.records import SubmissionRecord
 from mailraft.accounts.submissions.return_paths import parse_return_path
 from mailraft.client import AsyncClient, Consistency
 from mailraft.mime.delivery_reports import StatusNotification, parse_status_notification
+from mailraft.mime.report_senders import is_null_sender
 from mailraft.v1.message_pb2 import Message
 from mailraft.wire.addresses import fold
 
@@ -77,7 +78,7 @@ async def find_by_report(
     async with aclosing(chunks):
         beginning = b"".join([each async for each in chunks])
     trace = _TRACE_FIELDS.match(beginning)
-    has_null_sender = trace is not None and not trace[1]
+    has_null_sender = trace is not None and is_null_sender(trace[1].decode(errors="replace"))
     report = await asyncio.to_thread(
         parse_status_notification, beginning, has_null_sender=has_null_sender
     )

@@ -14,6 +14,7 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from typing import Final, NamedTuple
+from weakref import WeakValueDictionary
 
 from mailraft.accounts.addresses.resolver import AddressResolver
 from mailraft.accounts.conflicts import retry_on_conflict
@@ -76,6 +77,7 @@ class BounceMatcher:
         self._client = client
         self._addresses = addresses
         self._metrics = metrics
+        self._locks: WeakValueDictionary[tuple[str, str], asyncio.Lock] = WeakValueDictionary()
 
     async def apply(
         self, data: SpoolExtent, recipients: Sequence[ResolvedRecipient], *, has_null_sender: bool
@@ -152,9 +154,12 @@ class BounceMatcher:
         # The record is read again afterwards, because an attempt stores it before its claim ends.
         is_sending = record.is_pending and await self._is_sending(account_id, record)
         update = partial(self._update, report, account_id, record.submission_id, is_sending)
-        updated = await retry_on_conflict("the submission", update)
+        # The bounces of one submission arrive together, and all but one write would conflict.
+        lock = self._locks.setdefault((account_id, record.submission_id), asyncio.Lock())
+        async with lock:
+            updated = await retry_on_conflict("the submission", update)
         is_redundant = updated is not None and updated.skips_copy and _is_recorded(report, updated)
-        return ReportMatch(account_id, is_wanted=not is_redundant)
+        return ReportMatch(account_id, is_wanted=report.is_presumed or not is_redundant)
 
     async def _find_record(
         self, report: StatusNotification, account_id: str

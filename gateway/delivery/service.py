@@ -40,6 +40,7 @@ from mailraft.gateway.mailboxes.defaults import DefaultMailboxes
 from mailraft.gateway.maillog.writer import LoggedMessage, MailLog
 from mailraft.gateway.outgoing.outbox import Outbox
 from mailraft.gateway.quota.warning_mail import QuotaWarnings
+from mailraft.mime.report_senders import is_null_sender
 from mailraft.wire import errors, limits
 from mailraft.wire.server.account_scope import ALL, AccountScope
 
@@ -61,7 +62,7 @@ class DeliveryEnvelope(NamedTuple):
     @property
     def has_null_sender(self) -> bool:
         """Whether an MTA has passed the null sender, which a caller of the API may merely omit."""
-        return not self.sender and self.request_id is None
+        return is_null_sender(self.sender) and self.request_id is None
 
     def describe(self, header: ReceivedHeader, size_bytes: int) -> LoggedMessage:
         """Return the fields that identify the message in the mail log."""

@@ -16,6 +16,7 @@ from mailraft.accounts.submissions.return_paths import format_return_path
 from mailraft.client.ids import derive_named_id
 from mailraft.gateway.common.metrics import GatewayMetrics
 from mailraft.gateway.common.spool import SpoolFullError
+from mailraft.gateway.delivery.replies import UNKNOWN_USER
 from mailraft.gateway.delivery.service import LocalDelivery
 from mailraft.gateway.outgoing.outbox import Outbox
 from mailraft.gateway.outgoing.release import SUBMISSION_POLICY, SubmissionHandler
@@ -87,7 +88,8 @@ class LocalTransport:
             code, _, text = each.reply.partition(" ")
             if each.outcome == "delivered" and each.forwarded_count and not each.accepted:
                 status.add([each.address], RecipientState.RELAYED, "2.0.0", "the mail is forwarded")
-            elif each.outcome == "refused" and not each.accepted and not each.forwarded_count:
+            elif each.reply == UNKNOWN_USER:
+                # Every other refusal concerns an address that exists, such as an alias.
                 status.add_refusal(each.address, SmtpReply(int(code), text))
             else:
                 status.add_reply(

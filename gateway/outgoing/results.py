@@ -6,9 +6,10 @@ from collections.abc import Iterable
 from dataclasses import replace
 
 from mailraft.accounts.submissions import records
+from mailraft.accounts.submissions.evidence import blames_address
 from mailraft.accounts.submissions.records import RecipientRecord, RecipientState
 from mailraft.gateway.outgoing.smtp import SmtpReply
-from mailraft.mime.status_codes import is_bad_address, select_status_code
+from mailraft.mime.status_codes import select_status_code
 
 
 class AttemptResults:
@@ -46,7 +47,7 @@ class AttemptResults:
         """Note a refusal that concerns one recipient, as opposed to the sender or the message."""
         self.add_reply([address], reply)
         status_code = select_status_code(reply.status_code, reply.text)
-        if reply.is_permanent and is_bad_address(status_code, reply.text):
+        if reply.is_permanent and blames_address(address, status_code, reply.text):
             self.bad_addresses.append(address)
 
     async def store_sent(self) -> None:

@@ -8,9 +8,14 @@ STATUS_CODES = {"failed": "5.1.1", "delayed": "4.4.1", "delivered": "2.0.0", "re
 
 
 def build_report(
-    envelope_id: str, recipient: str = CAROL, action: str = "failed", message_id: str = "other@x"
+    envelope_id: str,
+    recipient: str = CAROL,
+    action: str = "failed",
+    message_id: str = "other@x",
+    *,
+    final: str = "",
 ) -> bytes:
-    """Return the report of a server to which the recipient's mail was forwarded."""
+    """Return the report of a server. `final` is an address to which the mail was forwarded."""
     return f"""Content-Type: Multipart/Report; report-type=delivery-status;
  boundary="b/1"
 
@@ -24,7 +29,7 @@ Reporting-MTA: dns; mx.example.com
 Original-Envelope-Id: {envelope_id}
 
 Original-Recipient: rfc822;{recipient.upper()}
-Final-Recipient: rfc822; forwarded@example.net
+Final-Recipient: rfc822; {final or recipient}
 Action: {action}
 Status: {STATUS_CODES[action]} (a comment)
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import base64
 import random
+import textwrap
 
 import pytest
 
@@ -54,6 +55,20 @@ BOUNCES = {
     "failed recipients": f"X-Failed-Recipients: {ANN}\n\nUnzustellbar: 550 5.1.1\n\n{HEADER}",
     "postmaster": f"From: postmaster@x\nAuto-Submitted: auto-replied\n\n{TEXT}{HEADER}",
     "references": f"{DAEMON}References: <0@x> <1@x>\n\n{TEXT}",
+    "action error": build_multipart("report", STATUS.replace("failed", "error"), RETURNED),
+    "subject": f"From: postmaster@x\nSubject: Undeliverable:\n Hello\n\n{TEXT}{HEADER}",
+    "reason first": f"{DAEMON}\n5.1.1 Delivery failed 3 times: {ANN}\n{HEADER}",
+    "address type": f"{DAEMON}\nThe following recipients failed.\nSMTP:{ANN}... 5.1.1\n{HEADER}",
+    "folded fields": f"{DAEMON}\nTo: Ben\n <{BEN}>\nSubject: It\n is delayed\n{TEXT}{HEADER}",
+    "example": f"{DAEMON}\n{TEXT}Use a short name such as\n{BEN} instead.\n{HEADER}",
+    "copy": f"{DAEMON}In-Reply-To: <1@x>\n\n{TEXT}Original message follows.\n\n{BEN}\n",
+    "lost boundary": build_multipart("report", STATUS, RETURNED).replace("; b", ";\nb"),
+    "reject": build_multipart(
+        "report",
+        f"\nYour message to <{ANN}> was automatically rejected: 5.1.1",
+        "Content-Type: message/disposition-notification\n",
+        RETURNED,
+    ),
     "returned bounce": f"{DAEMON}\n{TEXT}{HEADER}{FIELDS.replace(ANN, BEN)}Message-ID: <2@x>\n",
 }
 
@@ -62,6 +77,43 @@ BOUNCES = {
 def test_bounces_name_only_the_failed_recipient(name: str) -> None:
     """Ben appears in every returned header, but has received the message."""
     assert read_results(BOUNCES[name]) == FAILED
+
+
+@pytest.mark.parametrize("indent", ["", "  "])
+@pytest.mark.parametrize(
+    "field",
+    [
+        "DKIM-Signature: v=1; h=from:\n\t message-id:message-id:to;\n",
+        "DKIM-Signature: v=1; h=from:\nmessage-id:to; i=@x;\n",
+        "ARC-Message-Signature: i=1; h=from:\n received:\n Message-ID:\n to;\n",
+        "Subject: About\n Message-ID: <2@x>\n",
+        "X-Previous:\n\tMessage-ID: <2@x>\n",
+    ],
+)
+def test_continuation_lines_are_no_fields(field: str, indent: str) -> None:
+    """The Message-ID is found after any folded field, also if it is folded itself."""
+    header = textwrap.indent(field + HEADER.replace("ID: ", "ID:\n (a comment) "), indent)
+    assert read_results(f"{DAEMON}\n{TEXT}{header}") == FAILED
+    returned = RETURNED.replace(HEADER, header)
+    assert read_results(build_multipart("report", STATUS, returned)) == FAILED
+
+
+def test_a_subject_alone_makes_no_bounce() -> None:
+    """A postmaster can quote a bounce, and an automatic reply can repeat any subject."""
+    subject = "Subject: Delivery failed\n"
+    assert read_results(f"From: postmaster@x\n{subject}\nSee:\n{BOUNCES['text']}") == []
+    assert read_results(f"From: postmaster@x\nUser-Agent: x\n{subject}\n{TEXT}{HEADER}") == []
+    reply = f"From: {BEN}\n{subject}\nI am away. Talk to {ANN}.\n"
+    assert read_results(reply, has_null_sender=True) == []
+
+
+def test_complaint_without_a_feedback_part() -> None:
+    """Hotmail names the recipient in the returned header, and adds no text."""
+    subject = "Subject: complaint about message from 192.0.2.1\n"
+    returned = RETURNED.replace(HEADER, f"X-HmXmrOriginalRecipient: {ANN}\n{HEADER}")
+    assert read_results(subject + build_multipart("mixed", returned)) == [(ANN, "", "")]
+    assert read_results(subject + build_multipart("mixed", RETURNED)) == []
+    assert read_results(subject + build_multipart("mixed", "\nLook!", returned)) == []
 
 
 def test_each_recipient_has_its_own_reason() -> None:
@@ -137,7 +189,7 @@ def test_only_unwanted_mail_causes_a_complaint(feedback_type: str, is_complaint:
     """A feedback report never counts as a failure."""
     feedback = f"Content-Type: message/feedback-report\n\nFeedback-Type: {feedback_type}\n"
     raw = build_multipart("report", f"\n{TEXT}", feedback, RETURNED).encode()
-    expected = ("", "<1@x>", [], True) if is_complaint else None
+    expected = ("", "<1@x>", [], True, False) if is_complaint else None
     assert parse_status_notification(raw) == expected
 
 
@@ -162,7 +214,23 @@ def test_status_codes(reported: str, diagnostic: str, expected: str, permanent: 
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "unit",
-    [" ", "\n", "a", "a@", "to ", "<", "To: a,\n", "a:\n", "--mixed", "--mixed\n", "5.", FIELDS],
+    [
+        " ",
+        "\n",
+        "a",
+        "a@",
+        "to ",
+        "<",
+        "To: a,\n",
+        "a:\n",
+        "--mixed",
+        "--mixed\n",
+        "5.",
+        FIELDS,
+        "a.",
+        " a:\n",
+        "help ",
+    ],
 )
 def test_repetitive_input_is_bounded(unit: str) -> None:
     """A megabyte of any pattern is parsed, which a quadratic search would not finish."""

@@ -99,6 +99,32 @@ async def grant_send_as(site: ReleaseSite) -> None:
     )
 
 
+async def test_simultaneous_bounces_do_not_conflict(
+    site: ReleaseSite, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Each bounce of a submission costs a gateway one write of the record."""
+    addresses = [f"user{number}@example.com" for number in range(5)]
+    sent = await site.send(*addresses)
+    await site.wait_for_queue()
+    write = Mock(wraps=bounces.write_once)
+    monkeypatch.setattr(bounces, "write_once", write)
+    reports = [build_report(sent.id, each) for each in addresses]
+    await asyncio.gather(*(site.client.deliver_to_addresses(each, ANNA) for each in reports))
+    assert await site.read_status(sent) == [FAILED] * len(addresses)
+    assert write.call_count == len(addresses)
+
+
+async def test_a_presumed_bounce_is_not_discarded(site: ReleaseSite) -> None:
+    """The postmaster may be a person, whose message must not be lost."""
+    sent = await site.send(CAROL, skip_sent_copy=True)
+    await site.wait_for_queue()
+    header = b"From: postmaster@example.com\r\nSubject: Delivery failure\r\n"
+    bounce = header + build_report(sent.id).replace(b"Multipart/Report", b"multipart/mixed")
+    await site.client.deliver_to_addresses(bounce, ANNA)
+    assert await site.read_status(sent) == [FAILED]
+    assert len(await site.read_inbox()) == 1
+
+
 async def test_report_finds_the_delegate_of_an_alias(site: ReleaseSite) -> None:
     """The status changes although another account receives the report, and discards it."""
     await grant_send_as(site)
@@ -293,7 +319,7 @@ def test_international_reports_are_parsed(address: str, encoding: bytes) -> None
         b"Content-Type: message/global\n\nMessage-Id:\n <1@x>\n\nMessage-Id: <2@x>"
         % (encoding, status)
     )
-    assert report == ("", "<1@x>", [("", "jö@example.com", "failed", "", "")], False)
+    assert report == ("", "<1@x>", [("", "jö@example.com", "failed", "", "", False)], False, False)
 
 
 def test_damaged_reports_raise_no_error() -> None:

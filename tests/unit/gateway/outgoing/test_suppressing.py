@@ -6,6 +6,7 @@ import asyncio
 import json
 from collections.abc import AsyncIterator
 from pathlib import Path
+from typing import Any
 
 import pytest
 from typer.testing import CliRunner
@@ -13,6 +14,7 @@ from typer.testing import CliRunner
 from mailraft.accounts.submissions import suppressions
 from mailraft.client import errors
 from mailraft.cluster.cli import app
+from mailraft.gateway.delivery.service import LocalDelivery
 from mailraft.v1 import submission_pb2 as pb
 from released_mail import ANNA, BOB, CAROL, DAVE, ReleaseSite, run_release_site
 from returned_reports import build_complaint, build_report
@@ -60,6 +62,25 @@ async def test_local_delivery_fills_the_list(site: ReleaseSite) -> None:
     await site.send(BOB, "nobody@example.org")
     await site.wait_for_queue()
     assert await list_addresses(site) == ["nobody@example.org"]
+
+
+async def test_a_local_alias_that_needs_a_relay_is_not_suppressed(
+    site: ReleaseSite, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The alias loses its local member while the mail is queued, but still exists."""
+    deliver = LocalDelivery.deliver_to_addresses
+
+    async def change_and_deliver(*arguments: Any) -> object:
+        await site.client.set_alias("team@example.org", [CAROL])
+        return await deliver(*arguments)
+
+    monkeypatch.setattr(LocalDelivery, "deliver_to_addresses", change_and_deliver)
+    await site.start_gateway(has_relay=False)
+    await site.client.set_alias("team@example.org", [BOB])
+    sent = await site.send("team@example.org")
+    await site.wait_for_queue()
+    assert await site.read_status(sent) == ["FAILED 5.1.6"]
+    assert await list_addresses(site) == []
 
 
 @pytest.mark.parametrize("suppressed", [[CAROL], [CAROL, DAVE]])
@@ -118,7 +139,20 @@ async def test_a_report_cannot_suppress_somebody_else(site: ReleaseSite) -> None
     assert await site.read_status(batch) == ["FAILED 5.1.1"]
     assert await list_addresses(site) == []
     await site.client.deliver_to_addresses(build_complaint(own.header_message_id, CAROL), ANNA)
-    assert await list_addresses(site) == [DAVE]
+    assert await list_addresses(site) == []
+
+
+async def test_a_member_does_not_suppress_its_alias(site: ReleaseSite) -> None:
+    """The sender learns of the failure, whether a bounce or the relay names the member."""
+    bounced = await site.send(CAROL)
+    await site.wait_for_queue()
+    await site.client.deliver_to_addresses(build_report(bounced.id, final=DAVE), ANNA)
+    site.relay.replies = {"RCPT": [f"550 5.1.1 <{DAVE}>... User unknown"]}
+    refused = await site.send(CAROL)
+    await site.wait_for_queue()
+    assert await site.read_status(bounced) == ["FAILED 5.1.1"]
+    assert await site.read_status(refused) == ["FAILED 5.1.1"]
+    assert await list_addresses(site) == []
 
 
 async def test_the_id_of_a_batch_is_credible(site: ReleaseSite) -> None:
