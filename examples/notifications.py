@@ -3,6 +3,8 @@
 An application inserts rows into `outbox`. The service uses only the generated gRPC stubs, and can
 be killed at any time: it stores a request ID before it sends, and a failure together with the
 feed's cursor. It therefore repeats no mail, and neither misses nor repeats a failure.
+
+If the account is renamed, the service stops at its next mail. Start it again with the new name.
 """
 
 import argparse
@@ -24,6 +26,7 @@ CREATE TABLE IF NOT EXISTS outbox (id INTEGER PRIMARY KEY, email, subject, text,
 CREATE INDEX IF NOT EXISTS unsent ON outbox (id) WHERE reply IS NULL;
 CREATE TABLE IF NOT EXISTS failures (outbox_id INTEGER, cause, status_code, detail);
 CREATE TABLE IF NOT EXISTS feed AS SELECT '' AS cursor;
+CREATE TABLE IF NOT EXISTS followed (id INTEGER PRIMARY KEY, account);
 """
 # The feed starts at the present, so no mail may leave before its first cursor is stored.
 NEXT_BATCH = """
@@ -52,19 +55,30 @@ async def wait_for_retry(error: grpc.aio.AioRpcError) -> bool:
     return True
 
 
+def record_failure(db: sqlite3.Connection, event: feed_pb2.FeedEvent) -> None:
+    labels = event.submission.labels
+    row_id = labels.get("outbox_id")
+    # A new account with the old name may number its own mail in the same way.
+    query = "SELECT 1 FROM outbox WHERE id = ? AND lower(hex(request_id)) = ?"
+    if "request" in labels and not db.execute(query, (row_id, labels["request"])).fetchone():
+        return
+    status = event.submission.recipient
+    failure = (row_id, change_pb2.ChangeCause.Name(event.cause), status.status_code, status.detail)
+    db.execute("INSERT INTO failures VALUES (?, ?, ?, ?)", failure)
+
+
 async def follow_feed(channel: grpc.aio.Channel, db: sqlite3.Connection, account: str) -> None:
-    request = feed_pb2.WatchFeedRequest(filter={"causes": CAUSES, "account_ids": [account]})
+    with db:  # The cursor belongs to the first name, from which the feed follows renames.
+        db.execute("INSERT OR IGNORE INTO followed VALUES (1, ?)", [account])
+    [followed] = db.execute("SELECT account FROM followed").fetchone()
+    request = feed_pb2.WatchFeedRequest(filter={"causes": CAUSES, "account_ids": [followed]})
     while True:
         [request.cursor] = db.execute("SELECT cursor FROM feed").fetchone()
         try:
             async for response in feed_pb2_grpc.FeedServiceStub(channel).WatchFeed(request):
                 with db:
                     for event in response.events:
-                        status = event.submission.recipient
-                        cause = change_pb2.ChangeCause.Name(event.cause)
-                        row_id = event.submission.labels.get("outbox_id")
-                        failure = (row_id, cause, status.status_code, status.detail)
-                        db.execute("INSERT INTO failures VALUES (?, ?, ?, ?)", failure)
+                        record_failure(db, event)
                     db.execute("UPDATE feed SET cursor = ?", [response.cursor])
         except grpc.aio.AioRpcError as error:
             if not await wait_for_retry(error):
@@ -78,7 +92,7 @@ async def send(stub: submission_pb2_grpc.SubmissionServiceStub, account: str, ro
         account_id=account,
         request_id=request_id,
         fields={"to": [{"email": email}], "subject": subject, "text": text},
-        labels={"outbox_id": str(row_id)},
+        labels={"outbox_id": str(row_id), "request": request_id.hex()},
         skip_sent_copy=True,  # The account keeps neither copies nor bounces.
     )
     while True:
@@ -86,6 +100,8 @@ async def send(stub: submission_pb2_grpc.SubmissionServiceStub, account: str, ro
             await stub.SendMessage(request, timeout=60)
             return "OK"
         except grpc.aio.AioRpcError as error:
+            if error.code() is grpc.StatusCode.NOT_FOUND:
+                raise  # The account was renamed or deleted, so the row stays unsent.
             if not await wait_for_retry(error):
                 return error.trailing_metadata().get("x-mailraft-reason") or error.code().name
 

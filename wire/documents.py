@@ -202,6 +202,14 @@ KINDS: Final = (
         collections=("$submissions",),
         treatments=SUBMISSIONS.treatments,
     ),
+    RENAME_HISTORY := DataKind(
+        description="the renames across which the feed follows submissions",
+        patterns=(submissions.RENAMES_DOCUMENT,),
+        collections=("$submissions",),
+        treatments=Treatments(_TRANSLATE, _ADD, _SKIP, _SKIP),
+        # A forged entry would reveal the recipients of an earlier account with the same name.
+        read_only_roles=("gateway", "service"),
+    ),
     SUPPRESSIONS := replace(
         SUBMISSIONS,
         description="the suppression list",

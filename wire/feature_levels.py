@@ -171,6 +171,8 @@ PARSER_VERSION_4 = 7
 LOGIN_REVOCATION = 8
 # mailraft's own attributes outlast the updates of applications, and have a limit of their own.
 RESERVED_ATTRIBUTES = 8
+# The feed follows the submissions of an account across its renames.
+RENAME_HISTORY = 8
 # This table maps each feature level to the release that introduced it.
 VERSIONS = MappingProxyType(
     {1: "0.2.0", 2: "0.3.0", 3: "0.4.0", 4: "0.5.0", 5: "0.6.0", 6: "0.7.0", 7: "0.8.0", 8: "0.9.0"}
@@ -319,6 +321,8 @@ GATED: Mapping[str, int] = MappingProxyType(
         "mailraft.internal.v1.FeedRecord": FEED,
         "mailraft.internal.v1.FeedRecord.submission_changes": SUBMISSION_EVENTS,
         "mailraft.internal.v1.DocumentChange.submission_changes": SUBMISSION_EVENTS,
+        "mailraft.internal.v1.FeedRecord.rename_history": RENAME_HISTORY,
+        "mailraft.internal.v1.DocumentChange.with_rename_history": RENAME_HISTORY,
         "mailraft.internal.v1.FeedMailboxRecord": FEED,
         "mailraft.internal.v1.Append.ignore_quota": IGNORE_QUOTA,
         "mailraft.internal.v1.Append.quota_grace_bytes": QUOTA_GRACE,

@@ -8,6 +8,7 @@ import xxhash
 
 from mailraft.v1 import change_pb2, common_pb2, feed_pb2
 from mailraft.wire import errors, feature_levels, limits, name_search, submission_events
+from mailraft.wire.rename_history import PastRename
 from mailraft.wire.server import account_scope
 
 HEARTBEAT_S = 5.0
@@ -85,6 +86,24 @@ class EventFilter:
         return (
             account_id in self._account_ids or name_search.get_domain(account_id) in self._domains
         )
+
+    def follows_rename(self, rename: PastRename, account_id: str) -> bool:
+        """Return whether the account `account_id` matches by the name that it had before a rename.
+
+        Raises ACCOUNT_NOT_ALLOWED if the consumer needs a new certificate in order to miss nothing.
+        """
+        name = rename.old_name
+        if not self.matches_account(name):
+            return False
+        if account_id in self._scope:
+            return True
+        if rename.renames_domain or name in self._account_ids or name in self._scope.patterns:
+            raise errors.AccountNotAllowedError(
+                f"{name} was renamed, and the certificate does not allow access to its new name; "
+                "resume with the same filter and cursor, and with a certificate for both names"
+            )
+        # One account that leaves a domain must not stop the consumer of all the others.
+        return False
 
     def matches_event(self, event: feed_pb2.FeedEvent) -> bool:
         """Return whether an event meets all conditions other than those on its account."""

@@ -16,6 +16,7 @@ LIMITS_DOCUMENT: Final = f"{PREFIX}limits"
 USAGE_DOCUMENT: Final = f"{PREFIX}usage"
 COUNTED_DOCUMENT: Final = f"{PREFIX}counted"
 FLOOR_DOCUMENT: Final = f"{PREFIX}floor"
+RENAMES_DOCUMENT: Final = f"{PREFIX}renames"
 SUPPRESSION_SWITCH: Final = f"{PREFIX}suppression/enabled"
 # The addresses of a suppression list are spread evenly, because one collection is too small.
 SUPPRESSED_PREFIX: Final = f"{PREFIX}suppressed-"

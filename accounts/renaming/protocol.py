@@ -44,6 +44,7 @@ from mailraft.accounts.copy.mirror import AccountMirror, finish_handover
 from mailraft.accounts.copy.target import read_state
 from mailraft.accounts.domains.table import Domains, DomainTable
 from mailraft.accounts.identities import move_identities, rename_address
+from mailraft.accounts.renaming import history
 from mailraft.accounts.renaming.intents import (
     BusyAccountError,
     RenameConflictError,
@@ -336,6 +337,7 @@ class AccountRename:
         source_client = self._client.for_incarnation(self.old, self._incarnation)
         if self._level >= feature_levels.SUBMISSIONS:
             await preserve_floor(source_client, source)
+        await self._record_start(source, copy)
         with AccountMirror(
             source_client, self.old, copy, on_progress=self._advance, operator=self._operator
         ) as mirror:
@@ -352,6 +354,19 @@ class AccountRename:
                     self.notes += mirror.notes
                     return
         raise self._make_busy_error()
+
+    async def _record_start(self, source: account_pb2.Account, copy: account_pb2.Account) -> None:
+        if self._level < feature_levels.RENAME_HISTORY or is_group_account(self.old):
+            return
+        try:
+            await history.record_start(
+                self._operator, source, copy, renames_domain=self.renames_domain
+            )
+        except errors.PermissionDeniedError:  # A service may rename an account without submissions.
+            self.notes.append(
+                f"consumers of the feed do not follow {self.old} to its new name, because that "
+                "requires a rename with the admin certificate"
+            )
 
     def _advance(self, messages: int) -> None:
         if self._bar is not None:
@@ -518,6 +533,8 @@ class AccountRename:
             client = self._client.for_incarnation(name, account.incarnation)
             if account.documents:
                 await finish_handover(client, name, self._operator)
+                with contextlib.suppress(errors.PermissionDeniedError):  # See _record_start.
+                    await history.record_end(self._operator, account)
             if mark.is_complete and self._level >= feature_levels.DOCUMENTS:
                 await record_former_name(client, name, mark.old)
                 await transfer_rights(self._client, account, mark)

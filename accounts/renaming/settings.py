@@ -15,18 +15,27 @@ async def check_operator(client: AsyncClient, operator: AsyncClient, name: str) 
     """Raise ClusterError if an account has passwords or submissions that `operator` cannot copy."""
     if await export_passwords(client, operator, name):
         return
-    async with aclosing(client.list_documents(name, submissions.PREFIX, page_size=2)) as listing:
-        async for each in listing:
-            if documents.is_closed_to_services(each.name):
-                break
-        else:
-            return
+    if not await _has_submissions(client, name):
+        return
     try:
         await operator.export_passwords(name)  # This tests for the role without writing anything.
     except errors.PermissionDeniedError:
         raise ClusterError(
             f"the submissions of {name} cannot be copied", "this requires the admin certificate"
         ) from None
+
+
+async def _has_submissions(client: AsyncClient, name: str) -> bool:
+    """Return whether a rename has to copy documents of submissions that a service cannot write."""
+    async with aclosing(client.list_documents(name, submissions.PREFIX)) as listing:
+        async for each in listing:
+            kind = documents.get_kind(each.name)
+            if kind is documents.SUPPRESSIONS:
+                # The list can be long, and only the counts sort after it.
+                return bool(await client.get_documents(name, [submissions.USAGE_DOCUMENT]))
+            if kind is not documents.RENAME_HISTORY and documents.is_closed_to_services(each.name):
+                return True
+    return False
 
 
 async def export_passwords(client: AsyncClient, operator: AsyncClient, name: str) -> dict[str, str]:

@@ -16,6 +16,7 @@ from mailraft.node.engine import keys
 from mailraft.node.mailstore import rules
 from mailraft.node.mailstore.clock.jumps import ClockJumps, read_history
 from mailraft.node.mailstore.transaction import CommandContext, Transaction
+from mailraft.wire.submissions import RENAMES_DOCUMENT
 
 
 def start(context: CommandContext, command: command_pb2.Command) -> command_pb2.Reply:
@@ -38,7 +39,7 @@ def append(
     prefix: bytes,
     account: record_pb2.AccountRecord,
     objects: Iterable[feed_pb2.FeedObject] = (),
-    submission_changes: bytes = b"",
+    submission: command_pb2.DocumentChange | None = None,
 ) -> None:
     """Record one change to an account, unless the feed is not started or the change is empty."""
     if not is_started(context.txn):
@@ -52,9 +53,12 @@ def append(
         time_ms=context.now_ms,
         cause=context.cause,
         objects=objects,
-        submission_changes=submission_changes,
     )
-    if record.objects or submission_changes:
+    if submission is not None:
+        record.submission_changes = submission.submission_changes
+        if submission.with_rename_history:
+            record.rename_history = read_rename_history(context.txn, prefix)
+    if record.objects or submission is not None:
         clock = context.txn.edit_or_create(keys.SHARD_CLOCK, record_pb2.ClockRecord)
         context.txn.put(keys.feed_record(clock.next_feed_sequence), record)
         clock.next_feed_sequence += 1
@@ -98,6 +102,11 @@ def read_time_ms(view: View, sequence: int) -> int | None:
 def read_next_sequence(view: View) -> int:
     """Return the sequence number of the next change, or 0 if the feed is not started."""
     return record_pb2.ClockRecord.FromString(view.get(keys.SHARD_CLOCK) or b"").next_feed_sequence
+
+
+def read_rename_history(view: View, prefix: bytes) -> bytes:
+    """Return the encoded history of an account's renames, which is empty if it has none."""
+    return view.get(keys.document_content(prefix, RENAMES_DOCUMENT)) or b""
 
 
 def read_feed_id(view: View) -> int:

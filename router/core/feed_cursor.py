@@ -59,7 +59,10 @@ class FeedCursor:
                 "it belongs to another cluster, or precedes a restore of this one"
             )
         if saved.filter_digest not in {0, filter_digest}:
-            raise _make_cursor_error("was issued for another filter, and may have skipped events")
+            raise _make_cursor_error(
+                "was issued for another filter, and may have skipped events (to follow the "
+                "submissions of a renamed account, keep its old name in the filter)"
+            )
         positions = {
             shared: position
             for each, position in saved.positions.items()

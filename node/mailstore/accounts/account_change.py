@@ -92,7 +92,7 @@ class AccountChange:
         self._previous_threads: dict[int, int] = {}
         self._previous_marks: dict[int, bool] = {}
         self._removals: dict[int, list[int]] = {}
-        self._submission_changes: list[bytes] = []
+        self._submission_changes: list[command_pb2.DocumentChange] = []
         self.former_roles: dict[int, int] = {}  # The roles of the mailboxes that are being cleared.
 
     def check_state(self, expected: command_pb2.AccountState) -> None:
@@ -198,9 +198,9 @@ class AccountChange:
     def record_document_change(self, name: str, change: record_pb2.ChangeKind.ValueType) -> None:
         self._changes[record_pb2.OBJECT_KIND_DOCUMENT, name] = change, 0
 
-    def record_submission_changes(self, serialized: bytes) -> None:
+    def record_submission_changes(self, change: command_pb2.DocumentChange) -> None:
         """Record for the feed what became of a submission whose document the command changes."""
-        self._submission_changes.append(serialized)
+        self._submission_changes.append(change)
 
     @property
     def changed(self) -> bool:
@@ -293,7 +293,7 @@ class AccountChange:
             feed_records.append(self.context, self.prefix, self.record, objects)
             # A page of the feed ends only between records, so each submission has its own.
             for each in self._submission_changes:
-                feed_records.append(self.context, self.prefix, self.record, submission_changes=each)
+                feed_records.append(self.context, self.prefix, self.record, submission=each)
             if not self.record.trim_due_ms:
                 due_ms = self.context.now_ms + rules.CHANGES_KEPT_MS
                 self.record.trim_due_ms = due_ms

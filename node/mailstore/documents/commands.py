@@ -59,7 +59,7 @@ def apply_changes(
             case command_pb2.DOCUMENT_OPERATION_DELETE if stored is not None:
                 rows.delete(change.name, stored)
         if change.submission_changes:
-            account.record_submission_changes(change.submission_changes)
+            account.record_submission_changes(change)
     reserved = get_reserved_collections(command.account_id, account.context.collections_level)
     # The limits apply to the result, so a full collection can replace one document with another.
     _check_limits(rows.list_collections(), reserved)

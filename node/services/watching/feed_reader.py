@@ -5,7 +5,7 @@ from __future__ import annotations
 import struct
 
 from mailraft.internal.v1.feed_pb2 import FeedRecord
-from mailraft.internal.v1.record_pb2 import AccountRecord
+from mailraft.internal.v1.record_pb2 import AccountRecord, AccountTombstone
 from mailraft.node.common.interfaces import View
 from mailraft.node.engine import keys
 from mailraft.node.mailstore import feed_records
@@ -13,7 +13,7 @@ from mailraft.node.mailstore.accounts.account_change import account_key_prefix
 from mailraft.node.services import validate
 from mailraft.node.services.watching.feed_events import convert_record, convert_submission_record
 from mailraft.v1 import feed_pb2 as pb
-from mailraft.wire import feed
+from mailraft.wire import feed, rename_history, tokens
 from mailraft.wire.slots import compute_slot
 
 # A page ends after the record with which it reaches this number of objects, mailboxes and
@@ -23,15 +23,26 @@ PAGE_ITEMS = 400
 # A position has the feed's ID, the number of forced recoveries, the next sequence number, and the
 # time of the previous record. The ID and the time are cut to 32 bits.
 _POSITION = struct.Struct(">IBQI")
+_START_BYTES = 6  # From feature level 8, the time of the consumer's first call follows.
 _MASK = 0xFFFF_FFFF
 
 
 class FeedReader:
-    """A position in the feed of a shard, which is initially its end."""
+    """A position in the feed of a shard, which is initially its end.
+
+    The reader follows the accounts that are renamed after `start_ms`, which its position keeps. To
+    a consumer that starts after a rename, the old name means only the next account with that name.
+    """
 
     def __init__(
-        self, view: View, history: int, slots: range, event_filter: feed.EventFilter
+        self,
+        view: View,
+        history: int,
+        slots: range,
+        event_filter: feed.EventFilter,
+        start_ms: int = 0,
     ) -> None:
+        self._start_ms = start_ms
         self._slots = slots
         self._filter = event_filter
         self._feed_id = feed_records.read_feed_id(view) & _MASK
@@ -40,15 +51,18 @@ class FeedReader:
         self._previous_ms = feed_records.read_time_ms(view, max(self._sequence - 1, 0)) or 0
 
     def encode_position(self) -> bytes:
-        return _POSITION.pack(
+        position = _POSITION.pack(
             self._feed_id, self._history, self._sequence, self._previous_ms & _MASK
         )
+        if self._start_ms:
+            position += self._start_ms.to_bytes(_START_BYTES)
+        return position
 
     def seek(self, view: View, position: bytes) -> None:
         """Continue from a saved position, or raise STATE_TOO_OLD. The view must be up to date."""
-        if len(position) != _POSITION.size:
+        if len(position) not in (_POSITION.size, _POSITION.size + _START_BYTES):
             raise validate.bad_field_error("position", "must be from an earlier response")
-        feed_id, history, sequence, previous_ms = _POSITION.unpack(position)
+        feed_id, history, sequence, previous_ms = _POSITION.unpack_from(position)
         self.check_history(history)
         end = feed_records.read_next_sequence(view)
         if feed_id != self._feed_id or not 0 < sequence <= end:
@@ -59,6 +73,9 @@ class FeedReader:
             raise feed.make_invalid_cursor_error("a shard was restored")
         self._sequence = sequence
         self._previous_ms = previous_ms
+        saved_ms = int.from_bytes(position[_POSITION.size :])
+        # A time from a clock that was ahead would hide all renames until then.
+        self._start_ms = min(saved_ms, self._start_ms or saved_ms)
         self._check_retained(view)
 
     def check_history(self, history: int) -> None:
@@ -80,10 +97,11 @@ class FeedReader:
         for sequence, record in feed_records.scan(view, self._sequence, end):
             self._sequence = sequence + 1
             self._previous_ms = record.time_ms
-            name = record.account_id
-            if compute_slot(name) in self._slots and self._filter.matches_account(name):
+            if compute_slot(record.account_id) in self._slots and self._may_match(record):
                 converted = self._convert(view, record)
-                events += filter(self._filter.matches_event, converted)
+                matching = list(filter(self._filter.matches_event, converted))
+                if matching and self._matches_account(record):
+                    events += matching
                 items += len(converted) if record.submission_changes else 0
             items += bool(record.submission_changes)
             for each in record.objects[:]:
@@ -91,6 +109,18 @@ class FeedReader:
             if items >= PAGE_ITEMS:
                 break
         return events
+
+    def _may_match(self, record: FeedRecord) -> bool:
+        return bool(record.rename_history) or self._filter.matches_account(record.account_id)
+
+    def _matches_account(self, record: FeedRecord) -> bool:
+        if self._filter.matches_account(record.account_id):
+            return True
+        return any(
+            self._filter.follows_rename(each, record.account_id)
+            for each in rename_history.decode(record.rename_history)
+            if not each.precedes(self._start_ms)
+        )
 
     def _convert(self, view: View, record: FeedRecord) -> list[pb.FeedEvent]:
         if not record.submission_changes:
@@ -106,10 +136,17 @@ class FeedReader:
 
 
 def _has_successor(view: View, record: FeedRecord) -> bool:
-    """Return whether the account ID of a record now belongs to another incarnation."""
-    stored = view.get(keys.account_record(account_key_prefix(record.account_id)))
-    if stored is None:
+    """Return whether another account has had the account ID of a record since."""
+    prefix = account_key_prefix(record.account_id)
+    latest: AccountRecord | AccountTombstone
+    if stored := view.get(keys.account_record(prefix)):
+        latest = AccountRecord.FromString(stored)
+    else:
+        latest = AccountTombstone.FromString(view.get(keys.tombstone(prefix)) or b"")
+    incarnation = (record.restore_epoch, record.creation_index)
+    if (latest.restore_epoch, latest.creation_index) == incarnation:
         return False
-    account = AccountRecord.FromString(stored)
-    current = (account.restore_epoch, account.creation_index)
-    return current != (record.restore_epoch, record.creation_index)
+    # An account that was renamed back is a new incarnation, but has the same owner.
+    renames = rename_history.decode(feed_records.read_rename_history(view, prefix))
+    own = {each.old_incarnation for each in renames if each.old_name == record.account_id}
+    return tokens.encode_incarnation(*incarnation) not in own

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import secrets
 from collections.abc import AsyncIterator
+from contextlib import suppress
 
 from mailraft.internal.v1 import command_pb2
 from mailraft.node.consensus import forcing
@@ -57,7 +58,7 @@ class FeedHandler:
         if not self._can_serve(replica, slots):
             return
         history = forcing.history_number(replica.applied_index)
-        reader = FeedReader(replica.view, history, slots, event_filter)
+        reader = FeedReader(replica.view, history, slots, event_filter, _choose_start_ms(call))
         if request.position:
             reader.seek(replica.view, request.position)
         wakeup = asyncio.Event()
@@ -105,3 +106,12 @@ async def _start_feed(replica: Replica, call: HandlerCall) -> None:
     command = command_pb2.Command(time_ms=call.node.stamp_ms())
     command.start_feed.feed_id = secrets.randbits(64)
     await replica.propose(command, deadline_s=call.node.now_s() + CONFIRM_TIMEOUT_S)
+
+
+def _choose_start_ms(call: HandlerCall) -> int:
+    """Return the current time, or 0, with which a new consumer follows all renames."""
+    # Nodes of release 0.8.0 refuse a position that has this time.
+    if call.node.cluster.feature_level >= feature_levels.RENAME_HISTORY:
+        with suppress(errors.NoLeaderError):  # A wrong clock must not stop the feed.
+            return call.node.stamp_ms()
+    return 0

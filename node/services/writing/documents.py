@@ -47,6 +47,8 @@ def parse_changes(
         # The status must be stored at every level. Below this one, nobody can ask for its events.
         if call.node.cluster.feature_level >= feature_levels.SUBMISSION_EVENTS:
             changes[number].submission_changes = each.submission_changes.SerializeToString()
+        if call.node.cluster.feature_level >= feature_levels.RENAME_HISTORY:
+            changes[number].with_rename_history = True
     return changes
 
 

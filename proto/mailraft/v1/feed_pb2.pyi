@@ -229,7 +229,7 @@ Global___FeedEvent: _TypeAlias = FeedEvent  # noqa: Y015
 @_typing.final
 class SubmissionEvent(_message.Message):
     """What became of a submission for one recipient. It has only `submission_id` if an operator has
-    deleted the mail from the queue, or if the account's ID now belongs to another incarnation.
+    deleted the mail from the queue, or if another account has had the same ID since.
     """
 
     DESCRIPTOR: _descriptor.Descriptor

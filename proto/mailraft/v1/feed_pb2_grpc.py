@@ -59,6 +59,8 @@ class FeedServiceServicer:
 
         Events of the type SUBMISSION tell what became of sent mail. They require feature level 7, and
         are sent only if `filter.types` names that type or `filter.causes` names one of its causes.
+        From feature level 8, they follow an account that is renamed after the consumer's first call:
+        keep the filter and the cursor, and expect the new name in `account_id`.
 
         Each event after the cursor is sent exactly once, even across leader changes and splits. The
         events of one account are in commit order, and there is no order between accounts. A limited

@@ -1054,6 +1054,7 @@ class DocumentChange(_message.Message):
     IF_OBJECT_FIELD_NUMBER: _builtins.int
     IF_ABSENT_FIELD_NUMBER: _builtins.int
     SUBMISSION_CHANGES_FIELD_NUMBER: _builtins.int
+    WITH_RENAME_HISTORY_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     operation: Global___DocumentOperation.ValueType
     content: _builtins.bytes
@@ -1063,6 +1064,8 @@ class DocumentChange(_message.Message):
     if_absent: _builtins.bool
     submission_changes: _builtins.bytes
     """See FeedRecord.submission_changes."""
+    with_rename_history: _builtins.bool
+    """Whether the record of `submission_changes` gets FeedRecord.rename_history."""
     @_builtins.property
     def if_object(self) -> Global___AccountState:
         """An optional precondition decoded from an etag: the incarnation and the document's MODSEQ."""
@@ -1078,10 +1081,11 @@ class DocumentChange(_message.Message):
         if_object: Global___AccountState | None = ...,
         if_absent: _builtins.bool = ...,
         submission_changes: _builtins.bytes = ...,
+        with_rename_history: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_due_ms", b"_due_ms", "_expire_ms", b"_expire_ms", "due_ms", b"due_ms", "expire_ms", b"expire_ms", "if_object", b"if_object"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_due_ms", b"_due_ms", "_expire_ms", b"_expire_ms", "content", b"content", "due_ms", b"due_ms", "expire_ms", b"expire_ms", "if_absent", b"if_absent", "if_object", b"if_object", "name", b"name", "operation", b"operation", "submission_changes", b"submission_changes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_due_ms", b"_due_ms", "_expire_ms", b"_expire_ms", "content", b"content", "due_ms", b"due_ms", "expire_ms", b"expire_ms", "if_absent", b"if_absent", "if_object", b"if_object", "name", b"name", "operation", b"operation", "submission_changes", b"submission_changes", "with_rename_history", b"with_rename_history"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__due_ms: _TypeAlias = _typing.Literal["due_ms"]  # noqa: Y015
     _WhichOneofArgType__due_ms: _TypeAlias = _typing.Literal["_due_ms", b"_due_ms"]  # noqa: Y015

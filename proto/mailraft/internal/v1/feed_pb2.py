@@ -25,7 +25,7 @@ _sym_db = _symbol_database.Default()
 from mailraft.internal.v1 import record_pb2 as mailraft_dot_internal_dot_v1_dot_record__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1fmailraft/internal/v1/feed.proto\x12\x14mailraft.internal.v1\x1a!mailraft/internal/v1/record.proto\"\x1c\n\tStartFeed\x12\x0f\n\x07\x66\x65\x65\x64_id\x18\x01 \x01(\x06\"1\n\x0e\x46\x65\x65\x64HeadRecord\x12\x0e\n\x06\x66ormat\x18\x01 \x01(\r\x12\x0f\n\x07\x66\x65\x65\x64_id\x18\x02 \x01(\x06\"\xde\x01\n\nFeedRecord\x12\x0e\n\x06\x66ormat\x18\x01 \x01(\r\x12\x12\n\naccount_id\x18\x02 \x01(\t\x12\x15\n\rrestore_epoch\x18\x03 \x01(\r\x12\x16\n\x0e\x63reation_index\x18\x04 \x01(\x04\x12\x0e\n\x06modseq\x18\x05 \x01(\x04\x12\x0f\n\x07time_ms\x18\x06 \x01(\x03\x12\r\n\x05\x63\x61use\x18\x07 \x01(\r\x12\x31\n\x07objects\x18\x08 \x03(\x0b\x32 .mailraft.internal.v1.FeedObject\x12\x1a\n\x12submission_changes\x18\t \x01(\x0c\"\xa4\x02\n\nFeedObject\x12\x30\n\x06object\x18\x01 \x01(\x0e\x32 .mailraft.internal.v1.ObjectKind\x12\x30\n\x06\x63hange\x18\x02 \x01(\x0e\x32 .mailraft.internal.v1.ChangeKind\x12\x0e\n\x06number\x18\x03 \x01(\x04\x12\x0e\n\x06thread\x18\x04 \x01(\x04\x12:\n\tmailboxes\x18\x05 \x03(\x0b\x32\'.mailraft.internal.v1.FeedMailboxRecord\x12=\n\x0cremoved_from\x18\x06 \x03(\x0b\x32\'.mailraft.internal.v1.FeedMailboxRecord\x12\x17\n\x0fprevious_thread\x18\x07 \x01(\x04\"2\n\x11\x46\x65\x65\x64MailboxRecord\x12\x0f\n\x07mailbox\x18\x01 \x01(\r\x12\x0c\n\x04role\x18\x02 \x01(\rb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1fmailraft/internal/v1/feed.proto\x12\x14mailraft.internal.v1\x1a!mailraft/internal/v1/record.proto\"\x1c\n\tStartFeed\x12\x0f\n\x07\x66\x65\x65\x64_id\x18\x01 \x01(\x06\"1\n\x0e\x46\x65\x65\x64HeadRecord\x12\x0e\n\x06\x66ormat\x18\x01 \x01(\r\x12\x0f\n\x07\x66\x65\x65\x64_id\x18\x02 \x01(\x06\"\xf6\x01\n\nFeedRecord\x12\x0e\n\x06\x66ormat\x18\x01 \x01(\r\x12\x12\n\naccount_id\x18\x02 \x01(\t\x12\x15\n\rrestore_epoch\x18\x03 \x01(\r\x12\x16\n\x0e\x63reation_index\x18\x04 \x01(\x04\x12\x0e\n\x06modseq\x18\x05 \x01(\x04\x12\x0f\n\x07time_ms\x18\x06 \x01(\x03\x12\r\n\x05\x63\x61use\x18\x07 \x01(\r\x12\x31\n\x07objects\x18\x08 \x03(\x0b\x32 .mailraft.internal.v1.FeedObject\x12\x1a\n\x12submission_changes\x18\t \x01(\x0c\x12\x16\n\x0erename_history\x18\n \x01(\x0c\"\xa4\x02\n\nFeedObject\x12\x30\n\x06object\x18\x01 \x01(\x0e\x32 .mailraft.internal.v1.ObjectKind\x12\x30\n\x06\x63hange\x18\x02 \x01(\x0e\x32 .mailraft.internal.v1.ChangeKind\x12\x0e\n\x06number\x18\x03 \x01(\x04\x12\x0e\n\x06thread\x18\x04 \x01(\x04\x12:\n\tmailboxes\x18\x05 \x03(\x0b\x32\'.mailraft.internal.v1.FeedMailboxRecord\x12=\n\x0cremoved_from\x18\x06 \x03(\x0b\x32\'.mailraft.internal.v1.FeedMailboxRecord\x12\x17\n\x0fprevious_thread\x18\x07 \x01(\x04\"2\n\x11\x46\x65\x65\x64MailboxRecord\x12\x0f\n\x07mailbox\x18\x01 \x01(\r\x12\x0c\n\x04role\x18\x02 \x01(\rb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -37,9 +37,9 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_FEEDHEADRECORD']._serialized_start=122
   _globals['_FEEDHEADRECORD']._serialized_end=171
   _globals['_FEEDRECORD']._serialized_start=174
-  _globals['_FEEDRECORD']._serialized_end=396
-  _globals['_FEEDOBJECT']._serialized_start=399
-  _globals['_FEEDOBJECT']._serialized_end=691
-  _globals['_FEEDMAILBOXRECORD']._serialized_start=693
-  _globals['_FEEDMAILBOXRECORD']._serialized_end=743
+  _globals['_FEEDRECORD']._serialized_end=420
+  _globals['_FEEDOBJECT']._serialized_start=423
+  _globals['_FEEDOBJECT']._serialized_end=715
+  _globals['_FEEDMAILBOXRECORD']._serialized_start=717
+  _globals['_FEEDMAILBOXRECORD']._serialized_end=767
 # @@protoc_insertion_point(module_scope)

@@ -82,6 +82,7 @@ class FeedRecord(_message.Message):
     CAUSE_FIELD_NUMBER: _builtins.int
     OBJECTS_FIELD_NUMBER: _builtins.int
     SUBMISSION_CHANGES_FIELD_NUMBER: _builtins.int
+    RENAME_HISTORY_FIELD_NUMBER: _builtins.int
     format: _builtins.int
     account_id: _builtins.str
     restore_epoch: _builtins.int
@@ -95,6 +96,8 @@ class FeedRecord(_message.Message):
     """A serialized mailraft.v1.SubmissionChanges, in a record without objects. It stays serialized,
     because replicas could encode its map in different orders.
     """
+    rename_history: _builtins.bytes
+    """With `submission_changes`: the past renames of the account (mailraft.wire.rename_history)."""
     @_builtins.property
     def objects(self) -> _containers.RepeatedCompositeFieldContainer[Global___FeedObject]: ...
     def __init__(
@@ -109,10 +112,11 @@ class FeedRecord(_message.Message):
         cause: _builtins.int = ...,
         objects: _abc.Iterable[Global___FeedObject] | None = ...,
         submission_changes: _builtins.bytes = ...,
+        rename_history: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["account_id", b"account_id", "cause", b"cause", "creation_index", b"creation_index", "format", b"format", "modseq", b"modseq", "objects", b"objects", "restore_epoch", b"restore_epoch", "submission_changes", b"submission_changes", "time_ms", b"time_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["account_id", b"account_id", "cause", b"cause", "creation_index", b"creation_index", "format", b"format", "modseq", b"modseq", "objects", b"objects", "rename_history", b"rename_history", "restore_epoch", b"restore_epoch", "submission_changes", b"submission_changes", "time_ms", b"time_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -8,6 +8,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
+from unittest.mock import ANY
 
 import pytest
 
@@ -41,6 +42,7 @@ from mailraft.cluster.backup.verify import verify
 from mailraft.common.progress import show_progress
 from mailraft.node.engine import keys
 from mailraft.wire.credentials import Insecure
+from mailraft.wire.submissions import RENAMES_DOCUMENT
 
 LATER_MS = now_ms() + 86_400_000
 ENTRY = QueueEntry(now_ms(), "nonce", size_bytes=4, chunks=1)
@@ -275,10 +277,10 @@ async def run_rename(client: AsyncClient) -> rename.AccountRename:
 
 
 async def build_former_name(client: AsyncClient) -> dict[str, bytes]:
-    """Return the document that the rename must add: the time at which alice was deleted."""
+    """Return the documents that the rename must add: the deletion time of alice, and a history."""
     with pytest.raises(errors.AccountNotFoundError) as missing:
         await client.get_account("alice", consistency=Consistency.LINEARIZABLE)
-    return {FORMER_NAME: missing.value.metadata["deleted_time_ms"].encode()}
+    return {FORMER_NAME: missing.value.metadata["deleted_time_ms"].encode(), RENAMES_DOCUMENT: ANY}
 
 
 def run_before(
@@ -322,7 +324,10 @@ async def test_a_rename_keeps_documents_and_times(
     expected |= await build_former_name(client)
     del expected["sieve/duplicate/1"], expiries["sieve/duplicate/1"]
     assert await read(client, "ann") == expected | {"webmail/settings": b"new"}
-    assert await read(client, "ann", "expire_time_ms") == expiries | {FORMER_NAME: 0}
+    assert await read(client, "ann", "expire_time_ms") == expiries | {
+        FORMER_NAME: 0,
+        RENAMES_DOCUMENT: 0,
+    }
     assert await read_due(client, "ann") == {"queue/smtp/1": 5}
 
 

@@ -128,3 +128,16 @@ def test_a_cause_enters_the_log_only_from_level_6(level, expected):
     """Before the upgrade is finalized, the append succeeds without it."""
     call = SimpleNamespace(node=SimpleNamespace(cluster=SimpleNamespace(feature_level=level)))
     assert append._choose_cause(CHANGE_CAUSE_SENT, Append(), call) == expected
+
+
+@pytest.mark.parametrize(("saved_ms", "expected_ms"), [(0, 0), (5, 5), (900, 10)])
+def test_a_position_keeps_the_start_of_its_consumer(saved_ms, expected_ms):
+    """A position of release 0.8.0 has no such time, and one in the future is corrected."""
+    view = start_shard().view
+    event_filter = EventFilter(FeedFilter(), account_scope.ALL)
+    saved, resumed, expected = (
+        feed_reader.FeedReader(view, 0, range(SLOTS), event_filter, start_ms)
+        for start_ms in (saved_ms, 10, expected_ms)
+    )
+    resumed.seek(view, saved.encode_position())
+    assert resumed.encode_position() == expected.encode_position()
