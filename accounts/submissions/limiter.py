@@ -134,12 +134,10 @@ async def _check_and_write(
     document = found.get(USAGE_DOCUMENT)
     usage = SendingUsage(document, choose_counting_time_ms(document, now_ms()))
     try:
-        usage.check(limits, recipients)
+        usage.check(limits, recipients, advice="")  # A user cannot raise the limit.
     except (errors.RateLimitedError, errors.LimitReachedError) as error:
-        # The rest of the message is advice for administrators, but this text is for the user.
-        reason = error.message.partition(", or raise")[0]
         is_permanent = isinstance(error, errors.LimitReachedError)
-        raise SendingRefusedError(reason, is_permanent=is_permanent) from None
+        raise SendingRefusedError(error.message, is_permanent=is_permanent) from None
     # The precondition of the counts also protects the keys.
     remembered = PutDocument(COUNTED_DOCUMENT, b" ".join([*keys, key][-KEYS_MAX:]))
     with suppress(LevelNotMetError):  # The write has been committed.

@@ -25,6 +25,7 @@ from mailraft.wire.submissions import LIMITS_DOCUMENT
 
 USAGE_DOCUMENT: Final = submissions.USAGE_DOCUMENT
 WINDOW_KEY: Final = "sending_window_ms"  # In an error, this names the limit that was exceeded.
+_ADVICE: Final = ", or raise the limit with `mailraft account sending-limits`"
 _MINUTE_MS: Final = 60_000
 HOUR_MS: Final = 60 * _MINUTE_MS
 DAY_MS: Final = 24 * HOUR_MS
@@ -96,8 +97,8 @@ class SendingUsage:
         start_ms = self._time_ms - window_ms
         return sum(count for end_ms, count in self._counts.items() if end_ms > start_ms)
 
-    def check(self, limits: dict[int, int], recipients: int) -> None:
-        """Raise RateLimitedError, or LimitReachedError if waiting cannot help."""
+    def check(self, limits: dict[int, int], recipients: int, *, advice: str = _ADVICE) -> None:
+        """Raise RateLimitedError, which ends with `advice`, or LimitReachedError if it is final."""
         for window_ms, limit in limits.items():
             if recipients > limit:
                 raise errors.LimitReachedError(
@@ -111,8 +112,7 @@ class SendingUsage:
         if wait_ms:
             raise errors.RateLimitedError(
                 f"{_describe(window_ms, limits[window_ms])}; retry in "
-                f"{math.ceil(wait_ms / _MINUTE_MS)} min, or raise the limit with "
-                "`mailraft account sending-limits`",
+                f"{math.ceil(wait_ms / _MINUTE_MS)} min{advice}",
                 retry_after_ms=wait_ms,
                 metadata={WINDOW_KEY: str(window_ms)},
             )

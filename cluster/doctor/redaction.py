@@ -82,7 +82,7 @@ class Redactor:
                 return [self.redact_value(each) for each in value]
             case dict() if value.get("alarm") == LIMIT_ALARM:
                 # The message lists accounts, whose names need not look like addresses.
-                return value | {"message": str(value.get("message")).partition(":")[0]}
+                return value | {"message": "the names of the accounts are omitted"}
             case dict():
                 return {
                     name: self._redact_exceptions(each)

@@ -165,7 +165,7 @@ class FilteredDelivery:
         await self._discard_queue_entries()
         self._attempts += 1
         # A wrong clock is no fault of the script, so it must not divert the message to INBOX.
-        is_clock_wrong = error.message.startswith("request_id:")
+        is_clock_wrong = "request_id" in error.fields
         if is_clock_wrong or self._attempts >= ATTEMPTS_MAX:
             raise error
         obstacles, collection = self._obstacles, error.metadata.get("collection", "")
