@@ -11,7 +11,7 @@ from functools import partial
 
 from mailraft.accounts.conflicts import retry_on_conflict
 from mailraft.accounts.queue.entries import QueueEntry, build_removal
-from mailraft.accounts.submissions import events, status
+from mailraft.accounts.submissions import counting, events, status
 from mailraft.accounts.submissions.access import AccountAccess, call_store
 from mailraft.accounts.submissions.copies import find_copy, unmark_original
 from mailraft.accounts.submissions.draft_envelopes import ENVELOPE_KEYWORD, differs_from_header
@@ -72,6 +72,9 @@ async def _cancel(
         response = await call_store(access.store, write)
     else:
         response = await _write_with_draft(access, cancelled, write)
+    if not is_attempted:
+        # This is a separate write, because conflicts over the counts must not delay a cancellation.
+        await counting.refund(access, record, record.created_ms)
     submission = await status.describe(access, cancelled)
     return pb.CancelSubmissionResponse(
         state=response.state, served=response.served, submission=submission

@@ -109,8 +109,7 @@ class SendingCounter:
         except errors.MailraftError as error:
             if is_definite_failure(error) or isinstance(error, errors.RightsMissingError):
                 async with self._lock:
-                    with suppress(errors.MailraftError):
-                        await retry_on_conflict(_COUNTS, partial(_subtract, access, turn))
+                    await refund(access, record, turn.counted_ms)
             raise
 
     async def make_space(self, access: AccountAccess) -> None:
@@ -145,10 +144,18 @@ class SendingCounter:
         return result
 
 
-async def _subtract(access: AccountAccess, turn: _Turn) -> None:
+async def refund(access: AccountAccess, record: records.SubmissionRecord, counted_ms: int) -> None:
+    """Stop counting the pending recipients of a submission. After a failure, they stay counted."""
+    attempt = partial(_subtract, access, len(record.list_pending()), counted_ms)
+    with suppress(errors.MailraftError):
+        await retry_on_conflict(_COUNTS, attempt)
+
+
+async def _subtract(access: AccountAccess, recipients: int, counted_ms: int) -> None:
     found = await access.store.get_documents(
         access.account_id, [USAGE_DOCUMENT], consistency=Consistency.LEASE
     )
-    usage = SendingUsage(found.get(USAGE_DOCUMENT), turn.counted_ms)
-    change = usage.build_put(-len(turn.record.list_pending()))
+    document = found.get(USAGE_DOCUMENT)
+    usage = SendingUsage(document, choose_counting_time_ms(document, now_ms()))
+    change = usage.build_refund(recipients, counted_ms)
     await access.store.write_documents(access.account_id, [change])

@@ -89,8 +89,7 @@ class SendingUsage:
             age_ms = time_ms - end_ms
             # A count from a clock that was far ahead must not block the account until that time.
             if abs(age_ms) < DAY_MS:
-                step_ms = HOUR_MS if age_ms > 2 * HOUR_MS else _MINUTE_MS
-                self._counts[_round_up(end_ms, step_ms)] += count
+                self._counts[self._choose_end_ms(end_ms)] += count
 
     def count(self, window_ms: int) -> int:
         """Return the number of recipients within the last hour or day."""
@@ -119,7 +118,19 @@ class SendingUsage:
 
     def build_put(self, recipients: int) -> PutDocument:
         """Return the change that counts further recipients, unless the counts have changed."""
-        counts = self._counts + Counter({_round_up(self._time_ms, _MINUTE_MS): recipients})
+        return self._build_change(_round_up(self._time_ms, _MINUTE_MS), recipients)
+
+    def build_refund(self, recipients: int, counted_ms: int) -> PutDocument:
+        """Return the change that subtracts recipients that were counted at an earlier time."""
+        end_ms = self._choose_end_ms(_round_up(counted_ms, _MINUTE_MS))
+        return self._build_change(end_ms, -recipients)
+
+    def _choose_end_ms(self, end_ms: int) -> int:
+        is_old = self._time_ms - end_ms > 2 * HOUR_MS
+        return _round_up(end_ms, HOUR_MS if is_old else _MINUTE_MS)
+
+    def _build_change(self, end_ms: int, recipients: int) -> PutDocument:
+        counts = self._counts + Counter({end_ms: recipients})  # The sum omits negative counts.
         content = json.dumps(sorted(counts.items()), separators=(",", ":")).encode()
         return PutDocument(USAGE_DOCUMENT, content, if_etag=self._etag, if_absent=not self._etag)
 
