@@ -109,6 +109,10 @@ def plan_update(request: pb.UpdateSuppressionListRequest) -> list[DocumentChange
     )
     changes: dict[str, DocumentChange] = {}
     for address in _parse_addresses("add", request.add):
+        local_part, domain = MailAddress.parse(address)
+        if local_part == "*" or "*" in domain:
+            problem = f"has {address!r}, but the list takes only single addresses, not wildcards"
+            raise errors.BadFieldError(fields={"add": problem})
         put = replace(template, address=address).build_put()
         changes.setdefault(put.name, put)
     for address in _parse_addresses("remove", request.remove):

@@ -232,3 +232,19 @@ def test_only_failures_of_an_address_count(
 ) -> None:
     """The sender, the message, a policy and a passing condition say nothing about the address."""
     assert is_bad_address(status_code, diagnostic) == expected
+
+
+@pytest.mark.parametrize("pattern", ["*@spam.test", "zoe@*.test", "@spam.test", "spam.test"])
+async def test_a_wildcard_is_refused(site: SendingSite, pattern: str) -> None:
+    """It would block nothing. One that release 0.8.0 has stored can still be removed."""
+    with pytest.raises(errors.BadFieldError):
+        await site.update_suppressions(add=[pattern])
+    await site.update_suppressions(add=["a*b@spam.test"], remove=["*@spam.test"])
+
+
+async def test_another_account_with_the_same_address_has_its_own_list(site: SendingSite) -> None:
+    """An unsubscription from a newsletter therefore need not block a password reset."""
+    await site.client.set_rights(ANN, [Grant(grantee=BOB, send_as=True)])
+    await site.update_suppressions(enabled=True, add=[ZOE])
+    raw = f"From: {ANN}\nTo: {ZOE}\n\nYour code.\n".encode()
+    assert list_states(await site.send(account_id=BOB, raw=raw)) == ["QUEUED"]
