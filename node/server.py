@@ -130,6 +130,7 @@ from mailraft.node.runtime.witness_disk import check_witness_space, declare_log_
 from mailraft.node.search_index.copying import LeaderIndexClient
 from mailraft.node.search_index.manager import SearchIndex
 from mailraft.node.services.base import BoundService, HandlerWrapper
+from mailraft.node.services.full_suppression_lists import FullSuppressionLists
 from mailraft.node.services.names.pointers import NamePointers
 from mailraft.node.services.names.service import NamePointerService
 from mailraft.node.services.reading import pages
@@ -457,6 +458,7 @@ class NodeServer:
         options.registry.register(page_cache)
         options.registry.register(self._voting)
         limited_accounts = LimitedAccounts()
+        full_lists = FullSuppressionLists(self)
         health_service = await services.register(
             server,
             self,
@@ -469,9 +471,10 @@ class NodeServer:
             pages=page_cache,
             query_cache=self._open_query_index(),
             limited_accounts=limited_accounts,
+            full_lists=full_lists,
         )
         cold = self._add_cold_storage_service(server)
-        peers = self._add_node_services(server, cold, limited_accounts)
+        peers = self._add_node_services(server, cold, limited_accounts, full_lists)
         if add_internal is not None:
             add_internal(server)
         if options.peer_address is not None:
@@ -725,7 +728,11 @@ class NodeServer:
         return state
 
     def _add_node_services(
-        self, server: grpc.aio.Server, cold: ColdState, limited_accounts: LimitedAccounts
+        self,
+        server: grpc.aio.Server,
+        cold: ColdState,
+        limited_accounts: LimitedAccounts,
+        full_lists: FullSuppressionLists,
     ) -> PeerService:
         """Register the internal services that peers, operators and the controller call."""
         view, runtime, options = self.cluster, self._runtime, self._options
@@ -758,6 +765,7 @@ class NodeServer:
             last_backup=last_backup,
             backup_status=backup_status,
             limited_accounts=limited_accounts,
+            full_lists=full_lists,
         )
         audit = AuditService(self._store, self._scrub, self._repairs, self.budget, self.pack_scrub)
         packs = PackService(

@@ -455,6 +455,7 @@ UNGATED: Mapping[str, str] = MappingProxyType(
         "mailraft.internal.v1.BackupService.RecordStatus": "the status only raises alarms",
         "mailraft.internal.v1.ReportResponse.backup_status": "it only raises alarms",
         "mailraft.internal.v1.ReportResponse.limited_accounts": "it only raises an alarm",
+        "mailraft.internal.v1.ReportResponse.full_suppression_lists": "it only raises an alarm",
         "mailraft.internal.v1.RenewStoreTokenResponse.time_ms": (
             "without it, a backup is dated by the backup host"
         ),

@@ -29,6 +29,7 @@ QUEUE_PREFIXES: Final = (f"queue/{SUBMIT_KIND}/", f"queue/{LOCAL_SUBMIT_KIND}/")
 DEFAULT_RECIPIENTS_PER_HOUR: Final = 1_000
 DEFAULT_RECIPIENTS_PER_DAY: Final = 10_000
 LIMIT_ALARM: Final = "sending-limit"
+FULL_LIST_ALARM: Final = "suppression-list-full"
 # Postfix passes this value as `policy_context` when it asks the gateway to count a message.
 LIMIT_POLICY_CONTEXT: Final = "sending_limit"
 

@@ -97,7 +97,7 @@ class SendingLimiter:
     async def observe_refusal(self, account_id: str, error: errors.MailraftError) -> None:
         """Raise the alarm if a submission of the API has failed because of a limit for all mail.
 
-        Services pace themselves by the other limits, which must not make the cluster DEGRADED.
+        Services pace themselves by the other limits, so reaching those is no cause for an alarm.
         """
         window_ms = error.metadata.get(WINDOW_KEY)
         if window_ms is None or account_id in self._reported:

@@ -27,7 +27,7 @@ from mailraft.node.common.leader_zones import describe_unknown_zones
 from mailraft.node.engine.backend import DiskUsage
 from mailraft.node.engine.disk_space import is_nearly_full
 from mailraft.v1 import admin_pb2, cluster_pb2
-from mailraft.wire.submissions import LIMIT_ALARM
+from mailraft.wire.submissions import FULL_LIST_ALARM, LIMIT_ALARM
 
 # This warns long before a leader stops accepting writes because of clock skew (SKEW_MS_MAX).
 CLOCK_OFF_MS_MAX = 10_000
@@ -196,11 +196,16 @@ def _iter_alarms(
 
 def _iter_sending_alarms(observed: ClusterObservation) -> Iterator[admin_pb2.Alarm]:
     # The last report of an unreachable node would keep its accounts in the alarm for ever.
-    reports = (each for node, each in observed.reports.items() if observed.is_reachable(node))
+    reports = [each for node, each in observed.reports.items() if observed.is_reachable(node)]
     if accounts := sorted({account for each in reports for account in each.limited_accounts}):
         names = ", ".join(accounts)
         message = f"these accounts have reached their sending limit within the last hour: {names}"
         yield admin_pb2.Alarm(id=LIMIT_ALARM, severity=_WARNING, message=message)
+    if accounts := sorted({account for each in reports for account in each.full_suppression_lists}):
+        # The alarm is printed on terminals, and an account ID may have control characters.
+        names = ", ".join(each if each.isprintable() else ascii(each) for each in accounts)
+        message = f"the suppression lists of these accounts are full and refuse addresses: {names}"
+        yield admin_pb2.Alarm(id=FULL_LIST_ALARM, severity=_WARNING, message=message)
 
 
 def _iter_shard_alarms(

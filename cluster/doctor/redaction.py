@@ -15,7 +15,7 @@ from collections.abc import Iterable, Iterator
 from typing import Any
 
 from mailraft.wire.server.call_stats import pseudonymize
-from mailraft.wire.submissions import LIMIT_ALARM
+from mailraft.wire.submissions import FULL_LIST_ALARM, LIMIT_ALARM
 
 _URL = re.compile(r"\b(s3|https?)://[^\s\"'<>()]*[^\s\"'<>(),.:;]")
 _MAIL_ADDRESS = re.compile(r"[^\s\"'<>()\[\],;:=/]+@[^\s\"'<>()\[\],;:=/]+")
@@ -80,7 +80,7 @@ class Redactor:
                 return self.redact_text(value)
             case list():
                 return [self.redact_value(each) for each in value]
-            case dict() if value.get("alarm") == LIMIT_ALARM:
+            case dict() if value.get("alarm") in (FULL_LIST_ALARM, LIMIT_ALARM):
                 # The message lists accounts, whose names need not look like addresses.
                 return value | {"message": "the names of the accounts are omitted"}
             case dict():

@@ -189,6 +189,12 @@ RUNBOOKS: Mapping[str, AlarmRunbook] = {
         ("mailraft account sending-limits ACCOUNT",),
         "docs/sending.md#an-account-reaches-its-limit",
     ),
+    "suppression-list-full": AlarmRunbook(
+        "Remove the listed addresses from the sender's own records, and then from the list. Until "
+        "then, further addresses that fail or complain keep receiving mail.",
+        ("mailraft account suppressions ACCOUNT",),
+        "docs/sending.md#a-full-list",
+    ),
     "cold-unavailable": _COLD,
     "cold-stalled": _COLD,
     "cold-shared": AlarmRunbook(

@@ -19,6 +19,7 @@ from mailraft.node.common.interfaces import META_GROUP
 from mailraft.v1 import admin_pb2, cluster_pb2
 from mailraft.wire import errors
 from mailraft.wire.credentials import AnyCredentials
+from mailraft.wire.submissions import LIMIT_ALARM
 
 # The leader of the meta group normally responds at once. If it does not within this time, every
 # node is queried instead.
@@ -45,12 +46,14 @@ class ClusterStatus:
 
     @property
     def health(self) -> str:
-        """The overall health: OK, DEGRADED (all mail is available, but an alarm is active) or
+        """The overall health: OK, DEGRADED (all mail is available, but there is a fault) or
         UNAVAILABLE (some mail is not available).
         """
         if any(alarm.severity == _CRITICAL for alarm in self.reply.alarms):
             return "UNAVAILABLE"
-        return "DEGRADED" if self.reply.alarms else "OK"
+        # A limit that refuses mail works as intended, and any user can reach it.
+        has_fault = any(alarm.id != LIMIT_ALARM for alarm in self.reply.alarms)
+        return "DEGRADED" if has_fault else "OK"
 
     @property
     def exit_code(self) -> ExitCode:

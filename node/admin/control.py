@@ -30,6 +30,7 @@ from mailraft.node.repair.repairs import RepairManager
 from mailraft.node.replica.shard import Replica
 from mailraft.node.runtime.loop import Runtime, now_s
 from mailraft.node.runtime.splitter import Splitter
+from mailraft.node.services.full_suppression_lists import FullSuppressionLists
 from mailraft.wire import errors, feature_levels
 
 DEADLINE_MAX_S = 30.0
@@ -61,6 +62,7 @@ class ControlService(control_pb2_grpc.ControlServiceServicer):
         last_backup: LastBackupTime,
         backup_status: BackupStatusFile,
         limited_accounts: LimitedAccounts,
+        full_lists: FullSuppressionLists,
     ) -> None:
         self._shard_clocks = shard_clocks
         self._view, self._runtime = view, runtime
@@ -70,6 +72,7 @@ class ControlService(control_pb2_grpc.ControlServiceServicer):
         self._cold, self._splitter, self._last_backup = cold, splitter, last_backup
         self._backup_status = backup_status
         self._limited_accounts = limited_accounts
+        self._full_lists = full_lists
         self._used_bytes, self._used_s = 0, float("-inf")
         self._disk_device = disk_device
         self._copy_space = runtime.copy_space
@@ -115,6 +118,7 @@ class ControlService(control_pb2_grpc.ControlServiceServicer):
             last_backup_time_ms=self._last_backup.time_ms,
             backup_status=self._backup_status.read(),
             limited_accounts=self._limited_accounts.list_current(),
+            full_suppression_lists=self._full_lists.list_current(),
             cold_problem=self._cold.monitor.problem,
             cold_stalled_shards=sorted(stalled),
             cold_shared_shards=self._cold.list_shared(),

@@ -25,6 +25,7 @@ from mailraft.node.services.base import (
 )
 from mailraft.node.services.batch import BatchHandler
 from mailraft.node.services.cluster import ClusterHandler, Maps
+from mailraft.node.services.full_suppression_lists import FullSuppressionLists
 from mailraft.node.services.reading import blobs, derived, flags, messages, recoverable
 from mailraft.node.services.reading import documents as document_reads
 from mailraft.node.services.reading.display import DisplayHandler
@@ -46,7 +47,7 @@ from mailraft.node.services.watching.watch import WatchHandler
 from mailraft.node.services.watching.watch_feed import FeedHandler
 from mailraft.node.services.watching.watch_shard import WatchShardHandler
 from mailraft.node.services.writing import append, delivery, expunge, keywords, moves, waiting
-from mailraft.node.services.writing import documents as document_writes
+from mailraft.node.services.writing.documents import DocumentWriteHandler
 from mailraft.node.services.writing.uploads import UploadHandler
 from mailraft.wire import method_policies
 from mailraft.wire.server import tunnel
@@ -64,6 +65,7 @@ def create_services(
     index: SearchIndex | None = None,
     query_cache: QueryCache | None = None,
     limited_accounts: LimitedAccounts | None = None,
+    full_lists: FullSuppressionLists | None = None,
 ) -> list[BoundService]:
     """Create the handlers of a node and bind them to the services of mailraft.v1.
 
@@ -75,6 +77,7 @@ def create_services(
     display = DisplayHandler(structures)
     accounts = AccountHandler()
     relay = SessionRelay(node, stopping, limited_accounts or LimitedAccounts())
+    document_writes = DocumentWriteHandler(full_lists or FullSuppressionLists(node))
     services = [
         bind_service("AccountService", accounts, NameSearchHandler()),
         bind_service("MailboxService", mailboxes, MailboxReadHandler(runner), recoverable),
@@ -137,6 +140,7 @@ async def register(
     wrap: HandlerWrapper | None = None,
     query_cache: QueryCache | None = None,
     limited_accounts: LimitedAccounts | None = None,
+    full_lists: FullSuppressionLists | None = None,
 ) -> health.aio.HealthServicer:
     """Add the mailraft.v1, health and reflection services to a server that has not started yet.
 
@@ -165,6 +169,7 @@ async def register(
             index=index,
             query_cache=query_cache,
             limited_accounts=limited_accounts,
+            full_lists=full_lists,
         ),
         *map(guard_service, extra),
     ]

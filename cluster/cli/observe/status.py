@@ -30,8 +30,8 @@ async def cluster_status(session: CommandSession) -> None:
     loss of each zone.
 
     The exit status is 0 for OK, 1 for DEGRADED and 3 for UNAVAILABLE. DEGRADED means that all
-    accounts are available, but a node is unreachable or another alarm is active. UNAVAILABLE means
-    that a shard has no leader, or that mail is lost.
+    accounts are available, but a node is unreachable or an alarm other than sending-limit is
+    active. UNAVAILABLE means that a shard has no leader, or that mail is lost.
 
     Example: mailraft cluster status --server 192.0.2.5:7400 --certs certs
     """

@@ -10,27 +10,37 @@ from mailraft.node.mailstore import rules
 from mailraft.node.mailstore.documents import validation
 from mailraft.node.services import convert, validate
 from mailraft.node.services.base import HandlerCall
+from mailraft.node.services.full_suppression_lists import FullSuppressionLists
 from mailraft.node.services.writing import mutations
 from mailraft.v1 import change_pb2
 from mailraft.v1 import document_pb2 as pb
-from mailraft.wire import feature_levels, submission_events
+from mailraft.wire import errors, feature_levels, submission_events
 from mailraft.wire.documents import SUBMISSION_RECORDS
 
 _EVENTS_MAX = 1_001  # Each recipient has one, and a complaint may name none of them.
 
 
-async def WriteDocuments(
-    request: pb.WriteDocumentsRequest, call: HandlerCall
-) -> pb.WriteDocumentsResponse:
-    mutations.validate_request(request)
-    changes = parse_changes(request.changes, "changes", call)
-    action = command_pb2.WriteDocuments(account_id=request.account_id, document_changes=changes)
-    result = await mutations.commit_action(
-        request, call, "write_documents", action, request_fingerprint=fingerprint_changes(changes)
-    )
-    return pb.WriteDocumentsResponse(
-        state=result.state, served=result.served, etag=make_new_etag(result)
-    )
+class DocumentWriteHandler:
+    def __init__(self, full_lists: FullSuppressionLists) -> None:
+        self._full_lists = full_lists
+
+    async def WriteDocuments(
+        self, request: pb.WriteDocumentsRequest, call: HandlerCall
+    ) -> pb.WriteDocumentsResponse:
+        mutations.validate_request(request)
+        changes = parse_changes(request.changes, "changes", call)
+        action = command_pb2.WriteDocuments(account_id=request.account_id, document_changes=changes)
+        fingerprint = fingerprint_changes(changes)
+        try:
+            result = await mutations.commit_action(
+                request, call, "write_documents", action, request_fingerprint=fingerprint
+            )
+        except errors.LimitReachedError as error:
+            self._full_lists.observe_refusal(request.account_id, error)
+            raise
+        return pb.WriteDocumentsResponse(
+            state=result.state, served=result.served, etag=make_new_etag(result)
+        )
 
 
 def parse_changes(

@@ -21,20 +21,23 @@ from mailraft.accounts.administration.errors import AuthorityLimitError
 from mailraft.accounts.administration.forwarding import get_forwarding, set_forwarding
 from mailraft.accounts.renaming.account import rename_account
 from mailraft.accounts.scripts import out_of_office
-from mailraft.accounts.submissions import limiter, limits
-from mailraft.client import AsyncClient, Consistency, PutDocument, errors
+from mailraft.accounts.submissions import limiter, limits, suppressions
+from mailraft.client import AsyncClient, Consistency, DeleteDocument, PutDocument, errors
 from mailraft.cluster.doctor.redaction import Redactor
 from mailraft.cluster.ops.operator import AdminClient
+from mailraft.cluster.ops.status import ClusterStatus
 from mailraft.cluster.process.gateway import load_filter_options
 from mailraft.cluster.process.settings import GatewaySettings
 from mailraft.gateway.postfix.sending_limit import UNAVAILABLE_ACTION
 from mailraft.node.common.limited_accounts import ACCOUNTS_MAX, ALARM_DURATION_S, LimitedAccounts
+from mailraft.node.mailstore import rules
+from mailraft.v1.admin_pb2 import GetClusterStatusResponse
 from mailraft.v1.cluster_pb2 import LevelPolicy
 from mailraft.v1.document_pb2 import Document
 from mailraft.wire import feature_levels
 from mailraft.wire.addresses import sasl_username
 from mailraft.wire.credentials import Credentials
-from mailraft.wire.submissions import LIMITS_DOCUMENT
+from mailraft.wire.submissions import LIMITS_DOCUMENT, SUPPRESSION_SWITCH
 from scripted_relay import wait_until
 
 on_module_loop = pytest.mark.asyncio(loop_scope="module")
@@ -122,12 +125,12 @@ class LimitSite:
         usage = limits.SendingUsage(found.get(limits.USAGE_DOCUMENT), round(time.time() * 1000))
         return usage.count(limits.HOUR_MS)
 
-    async def list_alarmed_accounts(self) -> list[str]:
+    async def list_alarmed_accounts(self, alarm: str = "sending-limit") -> list[str]:
         """Return the accounts that the alarm names."""
         credentials = Credentials(self.api.certs, "admin")
         async with AdminClient(self.api.addresses["node"], credentials) as operator:
             alarms = {each.id: each.message for each in (await operator.status()).alarms}
-        return alarms.get("sending-limit", "").partition(": ")[2].split(", ")
+        return alarms.get(alarm, "").partition(": ")[2].split(", ")
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
@@ -452,7 +455,41 @@ def test_the_alarm_is_bounded_and_ends() -> None:
     assert accounts.list_current() == []
 
 
-def test_a_debug_bundle_names_no_account() -> None:
+@pytest.mark.parametrize("alarm", ["sending-limit", "suppression-list-full"])
+def test_a_debug_bundle_names_no_account(alarm: str) -> None:
     """The names in the alarm need not look like addresses."""
-    status = {"alarms": [{"alarm": "sending-limit", "message": "these accounts: anna, bob"}]}
+    status = {"alarms": [{"alarm": alarm, "message": "these accounts: anna, bob"}]}
     assert "anna" not in str(Redactor({}).redact_value(status))
+
+
+@pytest.mark.parametrize(
+    ("alarm", "health"), [("sending-limit", "OK"), ("suppression-list-full", "DEGRADED")]
+)
+def test_only_a_fault_degrades_the_cluster(alarm: str, health: str) -> None:
+    """An enforced limit is no fault, whereas a full list loses addresses."""
+    assert ClusterStatus(GetClusterStatusResponse(alarms=[{"id": alarm}])).health == health
+
+
+@on_module_loop
+@pytest.mark.slow
+async def test_a_full_suppression_list_raises_an_alarm(
+    site: LimitSite, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The alarm ends once the list has space, is turned off, or is deleted with its account."""
+    names = [(await site.create_user(None)).name for _ in range(4)]
+    entries = [suppressions.SuppressedAddress(f"{number}@remote.test") for number in range(5)]
+    monkeypatch.setattr(rules, "DOCUMENTS_PER_COLLECTION_MAX", 1)
+    for name in names:
+        await site.client.write_documents(name, [PutDocument(SUPPRESSION_SWITCH)])
+        for entry in entries:
+            await suppressions.add_if_enabled(site.client, name, [entry])
+
+    async def has_names() -> bool:
+        return await site.list_alarmed_accounts("suppression-list-full") == sorted(names)
+
+    await wait_until(has_names)
+    removals = [DeleteDocument(suppressions.format_name(each.address)) for each in entries]
+    await site.client.write_documents(names.pop(), removals)
+    await site.client.write_documents(names.pop(), [DeleteDocument(SUPPRESSION_SWITCH)])
+    await site.client.delete_account(names.pop(), force=True)
+    await wait_until(has_names)

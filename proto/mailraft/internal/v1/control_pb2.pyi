@@ -88,6 +88,7 @@ class ReportResponse(_message.Message):
     DAMAGED_REPLICAS_FIELD_NUMBER: _builtins.int
     REPLICAS_VERSION_FIELD_NUMBER: _builtins.int
     LIMITED_ACCOUNTS_FIELD_NUMBER: _builtins.int
+    FULL_SUPPRESSION_LISTS_FIELD_NUMBER: _builtins.int
     node_id: _builtins.int
     version: _builtins.str
     feature_level: _builtins.int
@@ -171,6 +172,10 @@ class ReportResponse(_message.Message):
         reached their sending limit. The latest ones are kept.
         """
 
+    @_builtins.property
+    def full_suppression_lists(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The accounts whose suppression list has refused an address on this node, and is still full."""
+
     def __init__(
         self,
         *,
@@ -206,10 +211,11 @@ class ReportResponse(_message.Message):
         damaged_replicas: _abc.Iterable[_repair_pb2.ReplicaDamage] | None = ...,
         replicas_version: _builtins.int = ...,
         limited_accounts: _abc.Iterable[_builtins.str] | None = ...,
+        full_suppression_lists: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_disk_reserve_bytes", b"_disk_reserve_bytes", "backup_status", b"backup_status", "clocks", b"clocks", "disk_reserve_bytes", b"disk_reserve_bytes", "voting", b"voting"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_disk_reserve_bytes", b"_disk_reserve_bytes", "address", b"address", "auto_rebalance", b"auto_rebalance", "backup_status", b"backup_status", "clock_ahead_ms", b"clock_ahead_ms", "clocks", b"clocks", "cold_problem", b"cold_problem", "cold_shared_shards", b"cold_shared_shards", "cold_stall_cause", b"cold_stall_cause", "cold_stalled_shards", b"cold_stalled_shards", "damage", b"damage", "damaged_replicas", b"damaged_replicas", "disk_device", b"disk_device", "disk_free_bytes", b"disk_free_bytes", "disk_full", b"disk_full", "disk_live_bytes", b"disk_live_bytes", "disk_reclaiming", b"disk_reclaiming", "disk_reserve_bytes", b"disk_reserve_bytes", "disk_total_bytes", b"disk_total_bytes", "disk_used_bytes", b"disk_used_bytes", "epoch", b"epoch", "feature_level", b"feature_level", "flush_ms", b"flush_ms", "kept_copies", b"kept_copies", "last_backup_time_ms", b"last_backup_time_ms", "limited_accounts", b"limited_accounts", "loop_lag_ms", b"loop_lag_ms", "node_id", b"node_id", "repairing", b"repairing", "replicas", b"replicas", "replicas_version", b"replicas_version", "version", b"version", "voting", b"voting"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_disk_reserve_bytes", b"_disk_reserve_bytes", "address", b"address", "auto_rebalance", b"auto_rebalance", "backup_status", b"backup_status", "clock_ahead_ms", b"clock_ahead_ms", "clocks", b"clocks", "cold_problem", b"cold_problem", "cold_shared_shards", b"cold_shared_shards", "cold_stall_cause", b"cold_stall_cause", "cold_stalled_shards", b"cold_stalled_shards", "damage", b"damage", "damaged_replicas", b"damaged_replicas", "disk_device", b"disk_device", "disk_free_bytes", b"disk_free_bytes", "disk_full", b"disk_full", "disk_live_bytes", b"disk_live_bytes", "disk_reclaiming", b"disk_reclaiming", "disk_reserve_bytes", b"disk_reserve_bytes", "disk_total_bytes", b"disk_total_bytes", "disk_used_bytes", b"disk_used_bytes", "epoch", b"epoch", "feature_level", b"feature_level", "flush_ms", b"flush_ms", "full_suppression_lists", b"full_suppression_lists", "kept_copies", b"kept_copies", "last_backup_time_ms", b"last_backup_time_ms", "limited_accounts", b"limited_accounts", "loop_lag_ms", b"loop_lag_ms", "node_id", b"node_id", "repairing", b"repairing", "replicas", b"replicas", "replicas_version", b"replicas_version", "version", b"version", "voting", b"voting"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__disk_reserve_bytes: _TypeAlias = _typing.Literal["disk_reserve_bytes"]  # noqa: Y015
     _WhichOneofArgType__disk_reserve_bytes: _TypeAlias = _typing.Literal["_disk_reserve_bytes", b"_disk_reserve_bytes"]  # noqa: Y015

@@ -5,10 +5,12 @@ from __future__ import annotations
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
 from api_site import run_api_site
+from mailraft.accounts.renaming import settings
 from mailraft.accounts.renaming.protocol import AccountRename
 from mailraft.accounts.renaming.settings import check_operator
 from mailraft.accounts.submissions import records
@@ -16,12 +18,13 @@ from mailraft.accounts.submissions.events import build_status_put
 from mailraft.accounts.submissions.records import RecipientRecord, RecipientState, SubmissionRecord
 from mailraft.client import AsyncClient, ObjectType, PutDocument, errors
 from mailraft.client.ids import request_ids
+from mailraft.common.errors import ClusterError
 from mailraft.v1.feed_pb2 import FeedFilter
-from mailraft.wire import rename_history
+from mailraft.wire import documents, rename_history
 from mailraft.wire.feed import EventFilter
 from mailraft.wire.rename_history import PastRename
 from mailraft.wire.server.account_scope import AccountScope
-from mailraft.wire.submissions import RENAMES_DOCUMENT
+from mailraft.wire.submissions import RENAMES_DOCUMENT, SUPPRESSED_COLLECTIONS, USAGE_DOCUMENT
 from submission_feed import read_until_now, start_feed
 
 FIRST = "shop@first.test"
@@ -146,3 +149,22 @@ async def test_a_service_renames_but_writes_no_history(tmp_path: Path) -> None:
 def test_an_invalid_history_is_empty(content: bytes) -> None:
     """An exception would stop every consumer of the shard at that record."""
     assert rename_history.decode(content) == []
+
+
+@pytest.mark.slow
+async def test_the_check_before_a_rename_skips_the_suppression_list(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """It still finds the counts, which sort after the list."""
+    table = Mock(wraps=documents, SUPPRESSIONS=documents.SUPPRESSIONS)
+    monkeypatch.setattr(settings, "documents", table)
+    async with run_api_site(tmp_path, gateways=0) as api:
+        service = api.connect("client")
+        await service.create_account(FIRST)
+        entries = [PutDocument(f"{each}/0") for each in SUPPRESSED_COLLECTIONS]
+        await service.write_documents(FIRST, entries)
+        await check_operator(service, service, FIRST)
+        assert table.get_kind.call_count == 1
+        await api.connect("admin").write_documents(FIRST, [PutDocument(USAGE_DOCUMENT)])
+        with pytest.raises(ClusterError, match="cannot be copied"):
+            await check_operator(service, service, FIRST)

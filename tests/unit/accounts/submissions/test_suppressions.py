@@ -244,7 +244,11 @@ async def test_a_wildcard_is_refused(site: SendingSite, pattern: str) -> None:
 
 async def test_another_account_with_the_same_address_has_its_own_list(site: SendingSite) -> None:
     """An unsubscription from a newsletter therefore need not block a password reset."""
-    await site.client.set_rights(ANN, [Grant(grantee=BOB, send_as=True)])
+    incarnation = (await site.client.get_account(BOB)).incarnation
+    bob = common_pb2.Grantee(
+        kind=common_pb2.GRANTEE_KIND_ACCOUNT, name=BOB, incarnation=incarnation
+    )
+    await site.client.set_rights(ANN, [Grant(grantee=bob, send_as=True)])
     await site.update_suppressions(enabled=True, add=[ZOE])
     raw = f"From: {ANN}\nTo: {ZOE}\n\nYour code.\n".encode()
     assert list_states(await site.send(account_id=BOB, raw=raw)) == ["QUEUED"]
