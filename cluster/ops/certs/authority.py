@@ -499,21 +499,24 @@ def _read_info(path: Path) -> CertificateInfo:
     )
 
 
-def _get_alternative_names(certificate: x509.Certificate) -> x509.SubjectAlternativeName:
+def _list_alternative_names(
+    certificate: x509.Certificate, kind: type[x509.GeneralName]
+) -> list[str]:
     try:
-        return certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
+        extension = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName)
     except x509.ExtensionNotFound:
-        return x509.SubjectAlternativeName([])
+        return []
+    return [str(each.value) for each in extension.value if isinstance(each, kind)]
 
 
 def _get_hosts(certificate: x509.Certificate) -> tuple[str, ...]:
-    names = _get_alternative_names(certificate)
-    addresses = names.get_values_for_type(x509.IPAddress)
-    return (*names.get_values_for_type(x509.DNSName), *map(str, addresses))
+    names = _list_alternative_names(certificate, x509.DNSName)
+    addresses = _list_alternative_names(certificate, x509.IPAddress)
+    return (*names, *addresses)
 
 
 def _get_uris(certificate: x509.Certificate) -> list[str]:
-    return _get_alternative_names(certificate).get_values_for_type(x509.UniformResourceIdentifier)
+    return _list_alternative_names(certificate, x509.UniformResourceIdentifier)
 
 
 def _is_usable(
