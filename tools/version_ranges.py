@@ -98,6 +98,10 @@ def create_environment(versions: str) -> Path:
     [packages] = environment.glob("lib/python*/site-packages")
     for path in Path(sysconfig.get_path("purelib")).glob("*mailraft*"):
         (packages / path.name).symlink_to(path)
+    _, _, program = Path(sys.executable).with_name("mailraft").read_text("utf-8").partition("\n")
+    command = python.with_name("mailraft")
+    command.write_text(f"#!{python}\n{program}", "utf-8")
+    command.chmod(0o755)
     return python
 
 
