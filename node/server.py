@@ -290,7 +290,8 @@ class NodeServer:
 
     @cached_property
     def _voting(self) -> VotingMonitor:
-        return VotingMonitor(self.cluster, self._runtime, DiskProbe(self._options.data_dir, now_s))
+        disk = DiskProbe(self._options.data_dir, now_s)
+        return VotingMonitor(self.cluster, self._runtime, disk, self._streams.is_revoked)
 
     def _new_repairs(self) -> RepairManager:
         repairs = RepairManager(

@@ -114,7 +114,7 @@ def _build_voting_monitor() -> VotingMonitor:
     disk: Any = SimpleNamespace(
         start_if_due=lambda: None, take_duration_s=lambda: None, running_s=0.0, error=""
     )
-    return VotingMonitor(view, runtime, disk)
+    return VotingMonitor(view, runtime, disk, is_revoked=lambda _: False)
 
 
 def list_rows(registry: CollectorRegistry) -> Iterator[tuple[str, ...]]:

@@ -165,6 +165,8 @@ RECIPIENT_PRECONDITIONS = 7
 PUSH_SUBSCRIPTIONS = 7
 # A domain can have an old server, which receives the mail of the accounts that have not moved.
 SPLIT_DELIVERY = 7
+# Nodes send heartbeats on watch streams so often that a short silence means a failure.
+FREQUENT_HEARTBEATS = 8
 # The metadata of a message names the fields of the envelope that its header repeats.
 PARSER_VERSION_4 = 7
 # The logins of a disabled account stay revoked after it is enabled again.
@@ -408,6 +410,7 @@ UNGATED: Mapping[str, str] = MappingProxyType(
         "mailraft.internal.v1.ArchivePositionsRecord": "older nodes ignore its local key",
         "mailraft.internal.v1.ReportRequest.verify": "older nodes report without a test",
         "mailraft.internal.v1.ReportResponse.voting": "without it, a node's links are unknown",
+        "mailraft.internal.v1.LinkReport.certificate_revoked": "it only raises an alarm",
         "mailraft.internal.v1.AppendEntries.stream_position": "older nodes ignore it",
         "mailraft.internal.v1.AppendReply.stream_position": "without it, each group has a window",
         "mailraft.internal.v1.AppendReply.batching": "older nodes send the commit index promptly",

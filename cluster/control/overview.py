@@ -304,6 +304,8 @@ def _iter_voting_alarms(
     observed: ClusterObservation, report: control_pb2.ReportResponse
 ) -> Iterator[tuple[str, str, list[int]]]:
     """Yield the alarms about a node that responds, but cannot take part in its quorums."""
+    if voters.is_certificate_revoked(observed, report.node_id):
+        yield "certificate-revoked", "has a revoked certificate: the other nodes refuse it", []
     if peers := voters.list_disconnected_peers(observed, report.node_id):
         names = ", ".join(map(observed.get_name, peers))
         yield "link-down", f"cannot exchange Raft messages with {names}", []

@@ -142,6 +142,18 @@ def list_disconnected_peers(observed: ClusterObservation, node: int) -> list[int
     ]
 
 
+def is_certificate_revoked(observed: ClusterObservation, node: int) -> bool:
+    """Return whether a peer refuses a node's certificate, which the node itself may not know."""
+    if not observed.map.revocations:
+        return False
+    return any(
+        link.node_id == node and link.certificate_revoked
+        for peer, report in observed.reports.items()
+        if observed.is_reachable(peer)
+        for link in report.voting.links
+    )
+
+
 def infer_leader(
     observed: ClusterObservation, group: cluster_pb2.Shard
 ) -> control_pb2.ReplicaReport | None:

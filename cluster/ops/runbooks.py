@@ -49,6 +49,12 @@ RUNBOOKS: Mapping[str, AlarmRunbook] = {
         ("mailraft doctor",),
         "docs/runbooks/disk-replaced.md",
     ),
+    "certificate-revoked": AlarmRunbook(
+        "Install a new certificate on the node, which then reconnects by itself. Until then, do "
+        "not stop another node.",
+        ("mailraft certs revocations",),
+        "docs/runbooks/key-leaked.md",
+    ),
     "link-down": AlarmRunbook(
         "Check the firewall, the routes and the name resolution between the nodes, in both "
         "directions. Until then, do not stop another node.",

@@ -8,7 +8,7 @@ other end runs an earlier release.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 
 from prometheus_client.core import GaugeMetricFamily, Metric
 from prometheus_client.registry import Collector
@@ -29,7 +29,14 @@ _VERIFY_POLL_S = 0.02
 class VotingMonitor(Collector):
     """The source of a node's VotingReport, and of the metrics with the same facts."""
 
-    def __init__(self, view: ClusterView, runtime: Runtime, disk: DiskProbe) -> None:
+    def __init__(
+        self,
+        view: ClusterView,
+        runtime: Runtime,
+        disk: DiskProbe,
+        is_revoked: Callable[[int], bool],
+    ) -> None:
+        self._is_revoked = is_revoked
         self._view = view
         self._runtime = runtime
         self._host = runtime.host
@@ -106,6 +113,7 @@ class VotingMonitor(Collector):
                     up=acknowledged_s >= since_s,
                     silent_ms=int(silent_s * 1000),
                     round_trip_us=int(self._host.get_round_trip_s(peer.node) * 1_000_000),
+                    certificate_revoked=self._is_revoked(peer.node),
                 )
             )
         return links

@@ -60,7 +60,7 @@ from mailraft.node.peers.identity import describe_too_old
 from mailraft.node.peers.outgoing import OutgoingStream, SendQueue, StreamError
 from mailraft.wire import errors, feature_levels
 from mailraft.wire.credentials import CONNECTION_AGE_MS, AnyCredentials, Credentials
-from mailraft.wire.server.revocation import RevocationList, parse_certificate
+from mailraft.wire.server.revocation import CertificateId, RevocationList, parse_certificate
 from mailraft.wire.tls_contexts import ReloadingContext, fetch_server_certificate
 
 log = logging.getLogger(__name__)
@@ -148,6 +148,7 @@ class PeerLink:
         self._peer, self._view, self._credentials, self._submit = peer, view, credentials, submit
         self._metric = transport_metric
         self.state = LinkState.DOWN
+        self._certificates: list[CertificateId] = []  # The peer presented these at the last check.
         self._control = SendQueue(CONTROL_QUEUE_BYTES_MAX)
         self._bulk = SendQueue(BULK_QUEUE_BYTES_MAX)
         self._up = False
@@ -162,6 +163,11 @@ class PeerLink:
     def is_too_old(self) -> bool:
         """Whether the peer's feature level is below the cluster's, so that nothing may be sent."""
         return self._level < self._view.feature_level
+
+    @property
+    def is_peer_revoked(self) -> bool:
+        """Whether the certificate that the peer last presented is revoked."""
+        return any(map(self._revoked.is_revoked, self._certificates))
 
     @property
     def is_open_to_old_peer(self) -> bool:
@@ -303,7 +309,8 @@ class PeerLink:
                 certificate = await fetch_server_certificate(self._peer.address, self._credentials)
             certificates = [certificate]
         try:
-            self._revoked.check(*map(parse_certificate, certificates))
+            self._certificates = [parse_certificate(each) for each in certificates]
+            self._revoked.check(*self._certificates)
         except errors.UnauthenticatedError as error:
             raise StreamError(error.message) from None
 

@@ -71,6 +71,11 @@ class PeerStreams:
                 frame.heartbeat.disk_full = self._space.full
             link.send(frame)
 
+    def is_revoked(self, peer: int) -> bool:
+        """Return whether this node refuses a peer because its certificate is revoked."""
+        link = self._links.get(peer)
+        return link is not None and link.is_peer_revoked
+
     def reconnect_now(self, peer: int) -> None:
         """Reconnect to a peer immediately, because it is known to be up again."""
         link = self._links.get(peer)

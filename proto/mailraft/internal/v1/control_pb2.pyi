@@ -262,6 +262,7 @@ class LinkReport(_message.Message):
     UP_FIELD_NUMBER: _builtins.int
     SILENT_MS_FIELD_NUMBER: _builtins.int
     ROUND_TRIP_US_FIELD_NUMBER: _builtins.int
+    CERTIFICATE_REVOKED_FIELD_NUMBER: _builtins.int
     node_id: _builtins.int
     up: _builtins.bool
     """True if the peer acknowledges heartbeats in time."""
@@ -269,6 +270,8 @@ class LinkReport(_message.Message):
     """The age of the last heartbeat that the peer acknowledged, or the uptime if there is none."""
     round_trip_us: _builtins.int
     """The shortest round trip of the latest heartbeats, or 0 if it is unknown."""
+    certificate_revoked: _builtins.bool
+    """True if the certificate that the peer last presented is revoked."""
     def __init__(
         self,
         *,
@@ -276,10 +279,11 @@ class LinkReport(_message.Message):
         up: _builtins.bool = ...,
         silent_ms: _builtins.int = ...,
         round_trip_us: _builtins.int = ...,
+        certificate_revoked: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["node_id", b"node_id", "round_trip_us", b"round_trip_us", "silent_ms", b"silent_ms", "up", b"up"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["certificate_revoked", b"certificate_revoked", "node_id", b"node_id", "round_trip_us", b"round_trip_us", "silent_ms", b"silent_ms", "up", b"up"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -94,6 +94,17 @@ def test_a_broken_link(node: int, peer: int) -> None:
     assert list_causes(observed, node) == list_causes(observed, peer) == []
 
 
+def test_a_revoked_certificate_is_named() -> None:
+    """The alarm belongs to the refused node, and rests on the report of a peer that responds."""
+    observed = make_linked_observation()
+    observed.map.revocations.add(name="node-3")
+    assert list_alarms(observed) == []  # The node already has a new certificate.
+    for link in observed.reports[2].voting.links:
+        link.certificate_revoked = link.node_id == 3
+    assert list_alarms(observed) == ["certificate-revoked/3"]
+    assert "certificate-revoked/3" not in list_alarms(with_silent_node(observed, 2))
+
+
 def test_a_leader_that_only_the_controller_cannot_reach() -> None:
     """A shard is available while a follower reaches its leader. A dead node has no link alarm."""
     observed = with_silent_node(make_linked_observation(), 1)
