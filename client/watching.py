@@ -7,6 +7,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 
+from mailraft.router.core.watch import STALE_REASONS
 from mailraft.v1 import change_pb2, common_pb2, feed_pb2
 from mailraft.wire import errors
 
@@ -21,6 +22,12 @@ class WatchList:
         self._lock = threading.Lock()
         self._changes: dict[str, str | None] = {}  # The value is a start state, or None to remove.
         self._wake: Callable[[], object] | None = None
+        self._interrupted: set[str] = set()
+
+    @property
+    def interrupted(self) -> frozenset[str]:
+        """The accounts whose subscription has failed, and has not been resumed yet."""
+        return frozenset(self._interrupted)
 
     def add(self, account_id: str, since_state: str = "") -> None:
         """Start watching an account from `since_state`, or from now.
@@ -36,6 +43,10 @@ class WatchList:
     def _change(self, account_id: str, state: str | None) -> None:
         with self._lock:
             self._changes[account_id] = state
+        self._notify()
+
+    def _notify(self) -> None:
+        with self._lock:
             if self._wake is not None:
                 self._wake()
 
@@ -137,6 +148,8 @@ class AccountWatchProgress(_StreamBackoff):
         self._types, self._principal = types, principal
         self._started: set[str] = set()  # These accounts have had their `subscribed` event.
         self._leaving: Counter[str] = Counter()  # These unsubscribes are not confirmed yet.
+        self._accepted: set[str] = set()  # A node has accepted the latest subscription of these.
+        self._renewals: set[str] = set()  # These must be subscribed again on the current stream.
 
     @property
     def is_finished(self) -> bool:
@@ -148,13 +161,17 @@ class AccountWatchProgress(_StreamBackoff):
         self.broken = False
         self.poll_requests()
         self._leaving.clear()
+        self._accepted.clear()
         return [self._build_subscription(each) for each in self.accounts]
 
     def poll_requests(self) -> list[change_pb2.WatchRequest]:
         """Apply pending changes of the WatchList, and return the requests for the current
         stream.
         """
-        new_requests = []
+        new_requests = [
+            self._build_subscription(each) for each in self._renewals & self.accounts.keys()
+        ]
+        self._renewals.clear()
         for account_id, state in self._list._take_changes().items():
             if state is not None and account_id not in self.accounts:
                 self.accounts[account_id] = state
@@ -163,6 +180,8 @@ class AccountWatchProgress(_StreamBackoff):
             elif state is None and account_id in self.accounts:
                 del self.accounts[account_id]
                 self._started.discard(account_id)
+                self._accepted.discard(account_id)
+                self._list._interrupted.discard(account_id)
                 self._leaving[account_id] += 1
                 leave = change_pb2.WatchUnsubscribe()
                 new_requests.append(
@@ -205,16 +224,27 @@ class AccountWatchProgress(_StreamBackoff):
                 self.accounts[account_id] = response.change.state
                 is_resubscription = response.change.subscribed and account_id in self._started
                 self._started.add(account_id)
+                self._accepted.add(account_id)
+                self._list._interrupted.discard(account_id)
                 if not response.change.subscribed:
                     self._failures = 0
                 return not is_resubscription
             case "end":
                 end = response.end
+                was_accepted = account_id in self._accepted
+                self._accepted.discard(account_id)
+                if was_accepted and end.reason in STALE_REASONS:
+                    # One stale replica must not interrupt the accounts of other shards.
+                    self._renewals.add(account_id)
+                    self._list._interrupted.add(account_id)
+                    self._list._notify()
+                    return False
                 error = errors.by_reason(end.reason, end.message, code=end.code)
                 if error.retryable or isinstance(error, errors.UnavailableError):
                     self.broken = True
                     self._failures += 1
                     return False
+                self._list._interrupted.discard(account_id)
                 return self.accounts.pop(account_id, None) is not None
             case _:
                 self._failures = 0
@@ -223,3 +253,8 @@ class AccountWatchProgress(_StreamBackoff):
     def record_end(self) -> None:
         """Record that a stream ended without an error, which also increases the backoff."""
         self._failures += not self.broken
+        self._list._interrupted = set(self.accounts)
+
+    def record_failure(self, error: errors.MailraftError) -> None:
+        self._list._interrupted = set(self.accounts)
+        super().record_failure(error)

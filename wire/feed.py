@@ -7,11 +7,11 @@ from collections.abc import Collection
 import xxhash
 
 from mailraft.v1 import change_pb2, common_pb2, feed_pb2
-from mailraft.wire import errors, feature_levels, limits, name_search, submission_events
+from mailraft.wire import errors, feature_levels, heartbeats, limits, name_search, submission_events
 from mailraft.wire.rename_history import PastRename
 from mailraft.wire.server import account_scope
 
-HEARTBEAT_S = 5.0
+HEARTBEAT_S = heartbeats.HEARTBEAT_S
 FILTER_VALUES_MAX = 1_000
 RESYNCHRONIZE = (
     "to resynchronize, call WatchFeed without a cursor, keep its first cursor, read the accounts "

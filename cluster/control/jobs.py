@@ -13,8 +13,7 @@ from mailraft.node.services import validate
 from mailraft.node.services.base import BoundService, HandlerCall, bind_service
 from mailraft.v1 import job_pb2
 from mailraft.wire import errors, tokens
-
-HEARTBEAT_S = 15.0
+from mailraft.wire.heartbeats import HEARTBEAT_S
 
 
 class JobHandlers:

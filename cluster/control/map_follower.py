@@ -7,6 +7,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import random
+import time
 from collections.abc import Callable, Iterable
 from functools import partial
 
@@ -19,12 +20,13 @@ from mailraft.cluster.errors import MapFileError, TooOldError
 from mailraft.common.background import BackgroundTask, OnFailure
 from mailraft.node.common.timer import NodeTimer
 from mailraft.v1 import cluster_pb2, cluster_pb2_grpc
+from mailraft.wire import heartbeats
 from mailraft.wire.credentials import AnyCredentials, open_channel
 
 log = logging.getLogger(__name__)
 
 REPLICA_CHECK_S = 1.0  # The local replica of the meta group may be created or replaced.
-HEARTBEAT_MAX_S = 30.0  # Twice the heartbeat interval of WatchClusterMap.
+NO_PEERS_PAUSE_S = 30.0
 LEADERLESS_S_MAX = 2.0  # Without a meta leader, another node is watched after this time.
 RETRY_S = 0.5
 CATCH_UP_S = 1.0  # How long startup waits for unresponsive nodes.
@@ -46,6 +48,7 @@ class MapFollower:
     ) -> None:
         self._maps, self._credentials = maps, credentials
         self._on_exit = on_exit
+        self._watched_node = 0
 
     def declare_tasks(self, meta: MetaGroup, timer: NodeTimer) -> list[BackgroundTask]:
         return [
@@ -128,16 +131,23 @@ class MapFollower:
         members = {each.node_id for each in current.meta.replicas}
         others = [peer for peer in self._maps.peers() if peer.node != self._maps.node]
         if not others:
-            await asyncio.sleep(HEARTBEAT_MAX_S)
+            await asyncio.sleep(NO_PEERS_PAUSE_S)
             return
-        peer = random.choice([each for each in others if each.node in members] or others)
+        candidates = [each for each in others if each.node in members] or others
+        # The node whose stream has just ended may be isolated or frozen.
+        untried = [each for each in candidates if each.node != self._watched_node]
+        peer = random.choice(untried or candidates)
+        self._watched_node = peer.node
+        leaderless_end_s = time.monotonic() + LEADERLESS_S_MAX
         async with open_channel(peer.address, self._credentials) as channel:
             stub = cluster_pb2_grpc.ClusterServiceStub(channel)
             request = cluster_pb2.WatchClusterMapRequest(known_epoch=self._maps.epoch)
             updates = stub.WatchClusterMap(request).__aiter__()
             while True:
+                timeout_s = heartbeats.get_silence_limit_s(self._maps.feature_level)
                 # The nodes that a forced recovery has abandoned must not keep watching each other.
-                timeout_s = LEADERLESS_S_MAX if meta.is_leaderless else HEARTBEAT_MAX_S
+                if meta.is_leaderless:
+                    timeout_s = leaderless_end_s - time.monotonic()
                 # Not wait_for, which may swallow a cancellation in Python 3.11.
                 async with asyncio.timeout(timeout_s):
                     update = await anext(updates, None)

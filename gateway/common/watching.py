@@ -6,7 +6,7 @@ import asyncio
 import logging
 from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import contextmanager
-from typing import Final, Protocol
+from typing import Final, Protocol, runtime_checkable
 
 from mailraft.client import (
     AsyncClient,
@@ -19,12 +19,14 @@ from mailraft.client import (
 )
 from mailraft.common.background import BackgroundTask, OnFailure
 from mailraft.common.process_tasks import start_task
+from mailraft.gateway.common.watch_outages import find_unreachable
 from mailraft.v1 import change_pb2
 
 log = logging.getLogger(__name__)
 
 ACCOUNT_DELETED: Final = "The account was deleted"
 RETRY_S: Final = 5.0
+OUTAGE_CHECK_S = 1.0
 ACCOUNTS_MAX: Final = 10_000  # One watch stream covers at most this many accounts.
 # Every session is watched for these. A change of mail would cost an event that few of them need.
 _WATCHED_TYPES: Final = (ObjectType.ACCOUNT,)
@@ -40,6 +42,14 @@ class AccountWatcher(Protocol):
         """Close the connection, because its incarnation of the account no longer exists."""
 
 
+@runtime_checkable
+class OutageWatcher(Protocol):
+    """An AccountWatcher whose client must learn that it is not being told of changes."""
+
+    def account_unreachable(self) -> None:
+        """Handle an outage of the watch. This is called repeatedly while the outage lasts."""
+
+
 class AccountWatchRegistry:
     """Watches the accounts of all connections of a gateway with a single watch stream.
 
@@ -52,7 +62,7 @@ class AccountWatchRegistry:
             str, dict[str, set[AccountWatcher]]
         ] = {}  # By account and incarnation.
         self._accounts = WatchList()
-        self._task: asyncio.Task[None] | None = None
+        self._tasks: list[asyncio.Task[None]] = []
         self._verifying: dict[tuple[str, str], asyncio.Task[None]] = {}
         self._listeners: list[Callable[[change_pb2.WatchResponse], None]] = []
 
@@ -77,7 +87,7 @@ class AccountWatchRegistry:
         incarnations = self._watchers.setdefault(account, {})
         incarnations.setdefault(incarnation, set()).add(watcher)
         self._accounts.add(account)
-        self._task = self._task or start_task(self._declare_task())
+        self._tasks = self._tasks or [start_task(each) for each in self._declare_tasks()]
         # At most one incarnation of an account exists, so the others were deleted.
         if len(incarnations) > 1:
             for each in incarnations:
@@ -92,8 +102,8 @@ class AccountWatchRegistry:
                 del self._watchers[account]
                 self._accounts.remove(account)
 
-    def _declare_task(self) -> BackgroundTask:
-        return BackgroundTask(
+    def _declare_tasks(self) -> Iterator[BackgroundTask]:
+        yield BackgroundTask(
             "account watch",
             self._run_watch,
             interval_s=RETRY_S,
@@ -101,6 +111,23 @@ class AccountWatchRegistry:
             first_delay_s=0,
             retry_s=RETRY_S,
         )
+        yield BackgroundTask(
+            "account watch outages",
+            self._report_outages,
+            interval_s=OUTAGE_CHECK_S,
+            on_failure=OnFailure.RETRY,
+        )
+
+    async def _report_outages(self) -> None:
+        interrupted = self._accounts.interrupted
+        if not interrupted:
+            return
+        unreachable = await find_unreachable(self._mail, interrupted)
+        for account in unreachable & self._accounts.interrupted:
+            for watchers in self._watchers.get(account, {}).values():
+                for watcher in watchers:
+                    if isinstance(watcher, OutageWatcher):
+                        watcher.account_unreachable()
 
     async def _run_watch(self) -> None:
         for account in self._watchers:  # The previous stream may have dropped some of them.
@@ -151,7 +178,7 @@ class AccountWatchRegistry:
 
     async def close(self) -> None:
         """Stop the watch stream and the pending checks for deleted accounts."""
-        tasks = [*self._verifying.values(), *([self._task] if self._task else [])]
+        tasks = [*self._verifying.values(), *self._tasks]
         for task in tasks:
             task.cancel()
         if tasks:

@@ -281,7 +281,10 @@ class ImapConnection(MailboxSession):
                     change_task.cancel()
                 if self._end_reason:
                     raise ByeError(self._end_reason)
-                if self.changed.is_set():
+                if self.mail_watch.take_outage_warning():
+                    # After BYE, all clients would log in again at once, during the outage.
+                    self.out.write_untagged("NO [UNAVAILABLE] New mail cannot be reported for now")
+                elif self.changed.is_set():
                     await self._send_unsolicited(idling)
                 elif not input_task.done():
                     self.out.write_untagged("OK Still here")

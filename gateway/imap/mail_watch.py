@@ -6,6 +6,8 @@ Any other connection reads the changes with its next command, so its mail is not
 from __future__ import annotations
 
 import asyncio
+import math
+import time
 from collections.abc import Collection
 from contextlib import ExitStack
 from typing import Final
@@ -16,6 +18,7 @@ from mailraft.wire import tokens
 
 # Clients leave IDLE for a few commands at a time, which cost less than subscribing again.
 PAUSED_EVENTS_MAX: Final = 8
+OUTAGE_WARNING_INTERVAL_S: Final = 60.0
 
 
 class _MailSubscription(ExitStack):
@@ -51,6 +54,9 @@ class _MailSubscription(ExitStack):
         self._needs_read = True
         self._watch.handle_event()
 
+    def account_unreachable(self) -> None:
+        self._watch.handle_outage()
+
     def take_change(self) -> bool:
         """Return whether another client may have changed the account since the previous call."""
         first = self._examined_modseq + 1
@@ -75,6 +81,8 @@ class MailWatch:
         self._subscriptions: dict[AccountKey, _MailSubscription] = {}
         self._is_paused = True
         self._paused_events = 0
+        self._is_warning_due = False
+        self._warned_s = -math.inf
 
     def resume(self, keys: Collection[AccountKey]) -> None:
         """Watch exactly these accounts, and set the event if they may have changed in the pause."""
@@ -110,6 +118,19 @@ class MailWatch:
         self._paused_events += 1
         if self._paused_events >= PAUSED_EVENTS_MAX:
             self.close()
+
+    def handle_outage(self) -> None:
+        """Wake a waiting connection for a warning, unless it has had one recently."""
+        if not self._is_paused and time.monotonic() - self._warned_s >= OUTAGE_WARNING_INTERVAL_S:
+            self._warned_s = time.monotonic()
+            self._is_warning_due = True
+            self._changed.set()
+
+    def take_outage_warning(self) -> bool:
+        """Return whether the client must now be told that changes cannot be reported."""
+        is_due = self._is_warning_due
+        self._is_warning_due = False
+        return is_due
 
     def _examine_events(self) -> None:
         for subscription in self._subscriptions.values():

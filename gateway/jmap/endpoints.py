@@ -160,6 +160,7 @@ class JmapEndpoints:
         """Send a stream of state changes (RFC 8620 section 7.3)."""
         request = PushRequest.parse(exchange.request.query)
         follower = self._api.create_follower(user, self.watching)
+        follower.on_outage = follower.close  # JMAP has no event that reports a delay.
         with self._hold_stream(exchange, user, follower):
             await follower.start(request.types, exchange.request.headers.get("Last-Event-ID"))
             # The second field keeps nginx from holding the events back.

@@ -64,6 +64,8 @@ LAG_CHECK_INTERVAL_S = 20.0
 # this often, to learn the age of its data. The request also stops a follower from applying in
 # batches, so this must be less than RaftSettings.apply_promptly_s.
 REFRESH_S = 1.0
+# A replica that serves streams without a lease requests a read index this often.
+CONFIRM_INTERVAL_S = 2.0
 # The limit on entries that are proposed but not yet applied.
 ENTRIES_IN_FLIGHT_MAX = 64
 
@@ -139,6 +141,8 @@ class Replica:
         self._indexes = ReadIndexes()
         # When this replica was last seen to be as far as its leader. No read may rely on this.
         self.level_with_leader_s = -math.inf
+        # Since when streams have waited for evidence that this replica is current.
+        self._unconfirmed_since_s = math.inf
         # How many LEASE reads found a valid lease, and how many needed ReadIndex instead.
         self.lease_hits = self.lease_misses = 0
         # The number of commands proposed since `take_write_sample`, and the latest of them.
@@ -411,6 +415,24 @@ class Replica:
         if self._now() - checked_s > LAG_CHECK_INTERVAL_S:
             self._refresh()
         return max(0.0, self._now() - self._indexes.behind_since_s)
+
+    def measure_unconfirmed_s(self) -> float:
+        """Return for how long this replica has failed to confirm that it has all committed entries.
+
+        The call requests a read index when one is due, so it must be repeated regularly.
+        """
+        if self.is_witness:
+            return self.leaderless_s()
+        if self.leadership.leading and 0 < self._get_lease_index() <= self.applied_index:
+            self._unconfirmed_since_s = math.inf
+            return 0.0
+        now_s = self._now()
+        if self._indexes.fresh_as_of_s >= self._unconfirmed_since_s:
+            self._unconfirmed_since_s = math.inf
+        if now_s - self._indexes.fresh_as_of_s >= CONFIRM_INTERVAL_S and not self.stopped:
+            self._unconfirmed_since_s = min(self._unconfirmed_since_s, now_s)
+            self._refresh()
+        return max(now_s - self._unconfirmed_since_s, self.leaderless_s())
 
     def leaderless_s(self) -> float:
         """Return for how long this replica has run without leading or hearing from a leader."""

@@ -370,7 +370,8 @@ def _wrap_upload(handler: Handler, node: NodeBackend, method: MethodDescriptor) 
 
 def _wrap_bidirectional(handler: Handler, node: NodeBackend, method: MethodDescriptor) -> Handler:
     async def bidirectional(requests: AsyncIterator[Any], context: Context) -> None:
-        responses = handler(requests, HandlerCall(node, math.inf))
+        received = context.invocation_metadata()
+        responses = handler(requests, HandlerCall(node, math.inf, metadata=received))
         try:
             async for response in responses:
                 async with asyncio.timeout(SLOW_READER_TIMEOUT_S):

@@ -11,16 +11,16 @@ from typing import Protocol
 
 from mailraft.node.common.interfaces import META_GROUP, get_node_number
 from mailraft.node.replica.shard import Replica
-from mailraft.node.services import read_levels, validate, write_levels
+from mailraft.node.services import read_levels, staleness, validate, write_levels
 from mailraft.node.services.base import HandlerCall, NodeBackend, find_replica
 from mailraft.node.services.leader_hints import LeaderHints, list_all_replicas, make_leader_hint
 from mailraft.node.services.reading import blobs
 from mailraft.node.services.writing import append
 from mailraft.v1 import cluster_pb2 as pb
 from mailraft.wire import errors, limits, tokens
+from mailraft.wire.heartbeats import HEARTBEAT_S
 from mailraft.wire.slots import compute_slot
 
-HEARTBEAT_S = 15.0  # See WatchClusterMapResponse in cluster.proto.
 HINT_DELAY_S = 0.25  # The maximum delay before watchers learn of a new leader.
 REACHABLE_WITHIN_MS = 5_000
 TOMBSTONE_WINDOW_MS = 30 * 24 * 3600 * 1000
@@ -68,7 +68,13 @@ class ClusterHandler:
         sent: Mapping[int, pb.LeaderHint] = {}
         compared = sent
         last_sent_s = float("-inf")
+        # While the meta group is down, every map is stale, but routers still need leader hints.
+        earliest_end_s = self._node.now_s() + staleness.UNCONFIRMED_MAX_S
         while True:
+            if staleness.is_map_stale(self._node) and self._node.now_s() >= earliest_end_s:
+                raise errors.ReplicaLaggingError(
+                    f"{self._node.node_name} cannot confirm that its cluster map is current"
+                )
             current = self._maps.current()
             hints = self._hints.get(current)
             response = pb.WatchClusterMapResponse(epoch=current.epoch)

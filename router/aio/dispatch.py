@@ -34,7 +34,7 @@ from mailraft.router.aio.batching import (
 from mailraft.router.aio.interrupt import InterruptibleWait
 from mailraft.router.aio.nodes import AsyncClusterView, Refresh, run_query
 from mailraft.router.aio.pool import ConnectionPool
-from mailraft.router.core import cold_reads, default_reads, local_map
+from mailraft.router.core import cold_reads, default_reads, local_map, silence
 from mailraft.router.core.attempts import ReplicaTarget
 from mailraft.router.core.call import AttemptPlan, Backoff, FetchMap, RoutedCall
 from mailraft.router.core.compatibility import replace_unsupported_level
@@ -74,6 +74,8 @@ _SUBMISSION_BATCH_KEY = -1_000
 
 Result = TypeVar("Result")
 SendAttempt = Callable[[AttemptPlan], Coroutine[Any, Any, Result]]
+# This is the address of a node, its stream, and the first response.
+_StartedStream = tuple[str, AsyncGenerator[Message, None], Message | None]
 
 
 def _import_access() -> Any:
@@ -269,15 +271,19 @@ class Dispatcher:
         start = partial(self._start_stream, method, deadline_s)
         is_fallback = False
         if self._direct and default_reads.may_fall_back(self.table.topology, method, request):
-            (responses, response), is_fallback = await _read_or_fall_back(start, request, end_s)
+            started, is_fallback = await _read_or_fall_back(start, request, end_s)
         else:
-            responses, response = await start(request, end_s)
+            started = await start(request, end_s)
+        address, responses, response = started
         try:
             if is_fallback and response is not None:
                 default_reads.mark_fallback(response)
             while response is not None:
                 yield response
-                response = await anext(responses, None)
+                async with asyncio.timeout(silence.get_limit_s(nodes.balancer, method)):
+                    response = await anext(responses, None)
+        except TimeoutError:
+            raise silence.abandon_node(nodes.balancer, address) from None
         except LostError as error:
             raise errors.ShuttingDownError(f"the stream was interrupted: {error.message}") from None
         finally:
@@ -285,21 +291,24 @@ class Dispatcher:
 
     async def _start_stream(
         self, method: ApiMethod, deadline_s: float | None, request: Message, end_s: float
-    ) -> tuple[AsyncGenerator[Message, None], Message | None]:
+    ) -> _StartedStream:
         """Open a stream before `end_s`, and return it with its first response."""
         nodes = self.nodes
 
         async def start_stream(
             plan: AttemptPlan,
-        ) -> tuple[AsyncGenerator[Message, None], Message | None]:
+        ) -> _StartedStream:
             remaining_s = None if deadline_s is None else max(0.001, deadline_s - time.monotonic())
             metadata = (*nodes.make_metadata(), *self._build_caller_metadata(method))
             node = nodes.pool.get_connection(plan.endpoint.address, streams=True)
             responses = node.stream(method, request, remaining_s, metadata)
+            limit_s = silence.get_start_limit_s(nodes.balancer, method, request)
+            # In an earlier release, WatchShard may send nothing until the shard changes.
+            if method.name != "WatchShard":
+                limit_s = min(limit_s or plan.timeout_s, plan.timeout_s)
             try:
-                # WatchShard may send nothing until the shard changes.
-                async with asyncio.timeout(None if method.name == "WatchShard" else plan.timeout_s):
-                    return responses, await anext(responses, None)
+                async with asyncio.timeout(limit_s):
+                    return plan.endpoint.address, responses, await anext(responses, None)
             except TimeoutError:
                 await responses.aclose()
                 raise AttemptTimeoutError(
@@ -309,7 +318,7 @@ class Dispatcher:
         replace_unsupported_level(request, self.table.topology, self._capabilities)
         destination = self._find_destination(self.table.topology, method, request)
         get_account = partial(get_routed_account, method, request)
-        started: tuple[AsyncGenerator[Message, None], Message | None] | None = None
+        started: _StartedStream | None = None
         if cold_reads.may_defer(request):
             with cold_reads.DeferredColdRead(request):
                 call = RoutedCall(

@@ -8,10 +8,10 @@ from contextlib import suppress
 
 from mailraft.router.aio.nodes import AsyncClusterView
 from mailraft.router.core.methods import METHODS
+from mailraft.router.core.table import CLUSTER
 from mailraft.v1 import cluster_pb2
-from mailraft.wire import errors
+from mailraft.wire import errors, heartbeats
 
-HEARTBEAT_MAX_S = 30.0  # This is twice the heartbeat interval of WatchClusterMap.
 RETRY_S = 0.5
 
 _WATCH = METHODS["/mailraft.v1.ClusterService/WatchClusterMap"]
@@ -26,19 +26,23 @@ async def follow_cluster_map(nodes: AsyncClusterView) -> None:
 
 async def _watch_random_node(nodes: AsyncClusterView) -> None:
     endpoints = nodes.table.topology.cluster_endpoints
-    node = nodes.pool.get_connection(random.choice(endpoints).address, streams=True)
+    avoided = nodes.balancer.find_avoided_node(CLUSTER)
+    address = random.choice([each.address for each in endpoints if each.address != avoided])
+    node = nodes.pool.get_connection(address, streams=True)
     request = cluster_pb2.WatchClusterMapRequest(known_epoch=nodes.table.epoch)
     updates = node.stream(_WATCH, request, None, ())
     try:
         while True:
+            limit_s = heartbeats.get_silence_limit_s(nodes.table.topology.feature_level)
             # asyncio.wait_for is avoided because it can lose a cancellation in Python 3.11.
-            async with asyncio.timeout(HEARTBEAT_MAX_S):
+            async with asyncio.timeout(limit_s):
                 update = await anext(updates, None)
             if update is None:
                 return
             assert isinstance(update, cluster_pb2.WatchClusterMapResponse)
             await nodes.install(_extract_map(nodes, update))
     finally:
+        nodes.balancer.record_failed_watch(CLUSTER, address)
         await updates.aclose()
 
 

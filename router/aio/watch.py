@@ -15,11 +15,12 @@ from mailraft.router.aio.nodes import AsyncClusterView
 from mailraft.router.core.attempts import Destination, ReplicaTarget
 from mailraft.router.core.call import AttemptPlan, RoutedCall
 from mailraft.router.core.methods import METHODS
-from mailraft.router.core.subscriptions import ACCOUNTS_PER_STREAM_MAX, HEARTBEAT_S, STREAM_SILENT_S
+from mailraft.router.core.subscriptions import ACCOUNTS_PER_STREAM_MAX
 from mailraft.router.core.watch import CallerWatch, WatchStream, WatchStreamPool, make_heartbeat
 from mailraft.v1 import change_pb2
 from mailraft.wire import errors, limits, principals
 from mailraft.wire.grpc_wakeups import wakeup_socket
+from mailraft.wire.heartbeats import SLOW_HEARTBEAT_S
 
 # If a node does not read its stream, a caller's next request is delayed by at most this time.
 SUBSCRIBE_TIMEOUT_S = 5.0
@@ -63,7 +64,7 @@ class Watches:
                     return
                 changed.clear()
                 try:
-                    async with asyncio.timeout(HEARTBEAT_S):
+                    async with asyncio.timeout(SLOW_HEARTBEAT_S):
                         await changed.wait()
                 except TimeoutError:
                     yield make_heartbeat()
@@ -129,6 +130,7 @@ class Watches:
         )
         end_s = time.monotonic() + limits.DEADLINE_DEFAULT_MS / 1000
         call = RoutedCall(balancer, destination, end_s, stream=True, get_account=lambda: account_id)
+        call.avoid_failed_watch()
         await self._dispatcher.run(call, send)
 
 
@@ -136,7 +138,7 @@ class _AsyncStream(WatchStream):
     """A Watch stream to one node, served by a reader task and a writer task."""
 
     def __init__(self, nodes: AsyncClusterView, address: str) -> None:
-        super().__init__(address)
+        super().__init__(address, nodes.balancer)
         self._nodes = nodes
         self._requests: asyncio.Queue[change_pb2.WatchRequest] = asyncio.Queue()
         self._opened = asyncio.Event()
@@ -184,6 +186,7 @@ class _AsyncStream(WatchStream):
             call.cancel()
             self._close(error)
             for account_id, watch in list(self.subscriptions.watches.items()):
+                self.record_failure(account_id)
                 watch.end(account_id, error)
 
     async def _write(self, call: Any) -> None:
@@ -200,7 +203,7 @@ class _AsyncStream(WatchStream):
     async def _read(self, call: Any) -> None:
         responses = aiter(call)
         while True:
-            async with asyncio.timeout(STREAM_SILENT_S):
+            async with asyncio.timeout(self.silence_limit_s):
                 response = await anext(responses, None)
             if response is None:
                 return

@@ -16,7 +16,8 @@ from typing import Any, TypeVar
 import grpc
 
 from mailraft.router.blocking.nodes import BlockingClusterView
-from mailraft.router.core import cold_reads
+from mailraft.router.blocking.silence import TimedStream
+from mailraft.router.core import cold_reads, silence
 from mailraft.router.core.attempts import Destination, ReplicaTarget
 from mailraft.router.core.call import AttemptPlan, Backoff, FetchMap, RoutedCall
 from mailraft.router.core.compatibility import replace_unsupported_level
@@ -82,26 +83,31 @@ class BlockingDispatcher:
         """Yield the responses of a server-streaming call, retrying only before the first one."""
         nodes = self.nodes
 
-        def start(attempt: AttemptPlan) -> tuple[str, Any, Any]:
+        def start(attempt: AttemptPlan) -> tuple[str, TimedStream, Any]:
             address, remaining_s = attempt.endpoint.address, max(0.001, end_s - time.monotonic())
-            responses = nodes.invoke(address, method, request, remaining_s)
+            responses = TimedStream(nodes.invoke(address, method, request, remaining_s))
+            limit_s = silence.get_start_limit_s(nodes.balancer, method, request)
             try:
-                return address, responses, next(responses, None)
+                return address, responses, responses.read(limit_s)
+            except TimeoutError:
+                raise silence.abandon_node(nodes.balancer, address) from None
             except grpc.RpcError as error:
                 raise nodes.classify_failure(address, error) from None
 
         destination = self._prepare(method, request)
         get_account = partial(get_routed_account, method, request)
         call = RoutedCall(nodes.balancer, destination, end_s, stream=True, get_account=get_account)
-        address, responses, first = self.run(call, start)
+        address, responses, response = self.run(call, start)
         try:
-            if first is not None:
-                yield first
-            yield from responses
+            while response is not None:
+                yield response
+                response = responses.read(silence.get_limit_s(nodes.balancer, method))
+        except TimeoutError:
+            raise silence.abandon_node(nodes.balancer, address) from None
         except grpc.RpcError as error:
             raise nodes.classify_failure(address, error) from None
         finally:
-            responses.cancel()
+            responses.close()
 
     def upload(
         self,

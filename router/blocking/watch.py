@@ -8,20 +8,21 @@ from __future__ import annotations
 import math
 import queue
 import threading
-import time
 from collections.abc import Callable, Generator, Sequence
 
 import grpc
 
 from mailraft.router.blocking.dispatch import BlockingDispatcher
 from mailraft.router.blocking.nodes import BlockingClusterView
+from mailraft.router.blocking.silence import TimedStream
+from mailraft.router.core import silence
 from mailraft.router.core.attempts import Destination, ReplicaTarget
 from mailraft.router.core.call import AttemptPlan, RoutedCall
 from mailraft.router.core.methods import METHODS
-from mailraft.router.core.subscriptions import HEARTBEAT_S, STREAM_SILENT_S
 from mailraft.router.core.watch import CallerWatch, WatchStream, WatchStreamPool, make_heartbeat
 from mailraft.v1 import change_pb2
 from mailraft.wire import errors
+from mailraft.wire.heartbeats import SLOW_HEARTBEAT_S
 
 _WATCH = METHODS["/mailraft.v1.MessageService/Watch"]
 
@@ -57,11 +58,7 @@ class BlockingWatches:
                     self._send_requests(watch, poll_requests())
                 if watch.error is not None and not watch.events:
                     raise watch.error
-                if not changed.wait(HEARTBEAT_S):
-                    with self._lock:
-                        streams = set(watch.streams.values())
-                    for stream in streams:
-                        stream.cancel_if_silent()
+                if not changed.wait(SLOW_HEARTBEAT_S):
                     yield make_heartbeat()
         finally:
             with self._lock:
@@ -87,7 +84,9 @@ class BlockingWatches:
                 self._stale_route.clear()
                 nodes.refresh_map()
             destination = Destination(self._dispatcher.find_shard(account_id), ReplicaTarget.LEADER)
-            attempt = RoutedCall(nodes.balancer, destination, math.inf, stream=True).next_step()
+            call = RoutedCall(nodes.balancer, destination, math.inf, stream=True)
+            call.avoid_failed_watch()
+            attempt = call.next_step()
             assert isinstance(attempt, AttemptPlan)
             with self._lock:
                 stream = self._streams.acquire(attempt.endpoint.address, account_id)
@@ -108,13 +107,14 @@ class _BlockingStream(WatchStream):
         lock: threading.Lock,
         on_unreachable: Callable[[], object],
     ) -> None:
-        super().__init__(address)
+        super().__init__(address, nodes.balancer)
         self._nodes, self._lock = nodes, lock
         self._on_unreachable = on_unreachable
         # None ends the iterator, and with it the gRPC thread that sends the requests.
         self._requests: queue.Queue[change_pb2.WatchRequest | None] = queue.Queue()
-        self._last_response_s = time.monotonic()
-        self._call = nodes.invoke(address, _WATCH, iter(self._requests.get, None), None)
+        self._call = TimedStream(
+            nodes.invoke(address, _WATCH, iter(self._requests.get, None), None)
+        )
         threading.Thread(target=self._read, daemon=True).start()
 
     def send(self, request: change_pb2.WatchRequest) -> None:
@@ -122,29 +122,26 @@ class _BlockingStream(WatchStream):
 
     def cancel(self) -> None:
         self._requests.put(None)
-        self._call.cancel()
-
-    def cancel_if_silent(self) -> None:
-        """Cancel the stream if no event or heartbeat has arrived for STREAM_SILENT_S."""
-        if time.monotonic() - self._last_response_s > STREAM_SILENT_S:
-            self._nodes.balancer.loads.mark_suspect(self.address)
-            self.cancel()
+        self._call.close()
 
     def _read(self) -> None:
         error: errors.MailraftError = errors.ShuttingDownError(f"{self.address} ended the stream")
         has_responded = False
         try:
-            for response in self._call:
+            while (response := self._call.read(self.silence_limit_s)) is not None:
                 has_responded = True
-                self._last_response_s = time.monotonic()
                 with self._lock:
                     self.receive(response)
+        except TimeoutError:
+            error = silence.abandon_node(self._balancer, self.address)
         except grpc.RpcError as rpc_error:
             error = self._nodes.classify_failure(self.address, rpc_error)
         if not has_responded and isinstance(error, errors.UnavailableError):
             self._on_unreachable()
         with self._lock:
             self.is_closed = True
-            self._requests.put(None)
+            self.cancel()
+            for account_id in self.subscriptions.watches:
+                self.record_failure(account_id)
             for watch in set(self.subscriptions.watches.values()):
                 watch.abort(error)

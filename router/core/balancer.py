@@ -41,6 +41,8 @@ SURVIVOR_PREFERRED_S = 30.0
 # The map is fetched when all calls to a shard have failed for this long. A normal election is
 # shorter, so it is not delayed by a query to the failed leader.
 MAP_DOUBTED_AFTER_S = 2.0
+# After a watch has failed, new ones avoid its node for this long, which exceeds a client's backoff.
+WATCH_AVOIDS_NODE_S = 6.0
 
 
 class Balancer:
@@ -66,6 +68,7 @@ class Balancer:
         self._degraded_until_s: dict[int, float] = {}
         self._survivors: dict[int, tuple[Endpoint, float]] = {}  # Each has its expiry time.
         self._failing_since_s: dict[int, float] = {}
+        self._failed_watches: dict[int, tuple[str, float]] = {}  # An address and its expiry time.
         self._is_zone_unknown = False
         self._check_zone()
 
@@ -139,6 +142,23 @@ class Balancer:
         endpoint, until_s = self._survivors.get(destination.shard, (None, 0.0))
         is_preferred = destination.target is ReplicaTarget.ANY and until_s > self.now()
         return endpoint if is_preferred else None
+
+    def record_failed_watch(self, shard: int, address: str) -> None:
+        """Record that a node could not continue a watch of a shard.
+
+        Marking it as suspect would not suffice, because an isolated node still answers other calls.
+        """
+        self._failed_watches[shard] = address, self.now() + WATCH_AVOIDS_NODE_S
+
+    def find_avoided_node(self, shard: int) -> str | None:
+        """Return the address at which a watch has just failed, if the shard has a better one."""
+        address, until_s = self._failed_watches.get(shard, (None, 0.0))
+        if address is None or until_s <= self.now():
+            return None
+        for each in self.table.topology.get_endpoints(shard):
+            if each.voter and each.address != address and not self.loads.is_suspect(each.address):
+                return address
+        return None
 
     def is_degraded(self, shard: int) -> bool:
         """Return True if a shard recently timed out, so its calls should be batched separately."""

@@ -136,6 +136,12 @@ class RoutedCall:
             self._compute_slow_after_s(),
         )
 
+    def avoid_failed_watch(self) -> None:
+        """Leave the node at which a watch of the shard has just failed out of the first round."""
+        address = self._balancer.find_avoided_node(self.destination.shard)
+        if address is not None:
+            self._attempts.tried.add(address)
+
     def adopt(self, plan: AttemptPlan, started_s: float, epoch: int) -> AttemptPlan:
         """Adopt a first attempt that is already in flight, instead of calling `next_step`.
 
@@ -205,15 +211,26 @@ class RoutedCall:
             attempts.rounds = 0
 
     def _look_up_shard(self, remaining_s: float) -> Backoff | FetchMap | None:
-        """Return a step that refreshes the map, if the request may name the child of a split."""
-        shard, known = self.destination.shard, self._balancer.table.topology.shards
-        if shard in known or shard == CLUSTER or remaining_s <= 0:
+        """Return a step that refreshes the map, if the request may name a new shard or replica."""
+        if self._is_destination_known() or remaining_s <= 0:
             return None
         # The first refresh is skipped if another one has just been made.
         pause, fetch = Backoff(min(REFRESH_INTERVAL_S, remaining_s)), FetchMap(remaining_s)
         steps: tuple[Backoff | FetchMap, ...] = fetch, pause, fetch
         self._shard_lookups += 1
         return steps[self._shard_lookups - 1] if self._shard_lookups <= len(steps) else None
+
+    def _is_destination_known(self) -> bool:
+        destination = self.destination
+        topology = self._balancer.table.topology
+        if destination.shard == CLUSTER:
+            return True
+        if destination.shard not in topology.shards:
+            return False
+        if destination.target is not ReplicaTarget.EXACT:
+            return True
+        replicas = topology.shards[destination.shard].replicas
+        return any(each.replica_id == destination.replica_id for each in replicas)
 
     def _compute_slow_after_s(self) -> float | None:
         return (

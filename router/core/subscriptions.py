@@ -11,10 +11,6 @@ from mailraft.v1 import change_pb2
 ACCOUNTS_PER_STREAM_MAX = 10_000
 # A watch is closed if its caller leaves this many events unread.
 EVENTS_WAITING_MAX = 4_096
-# Nodes and routers send a heartbeat on an idle stream at this interval. A client switches to
-# another server after two intervals of silence.
-HEARTBEAT_S = 15.0
-STREAM_SILENT_S = 2 * HEARTBEAT_S
 
 Watch = TypeVar("Watch")
 

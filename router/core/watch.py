@@ -12,11 +12,14 @@ from collections import deque
 from collections.abc import Callable
 from typing import Any, Generic, TypeVar
 
+from mailraft.router.core.balancer import Balancer
 from mailraft.router.core.subscriptions import EVENTS_WAITING_MAX, Subscriptions
 from mailraft.v1 import change_pb2, error_pb2
-from mailraft.wire import errors
+from mailraft.wire import errors, heartbeats
 
 Stream = TypeVar("Stream", bound="WatchStream")
+# With these reasons, a node ends a subscription that another replica can continue.
+STALE_REASONS = (error_pb2.ERROR_REASON_STALE_ROUTE, error_pb2.ERROR_REASON_REPLICA_LAGGING)
 
 
 class CallerWatch(Generic[Stream]):
@@ -83,10 +86,16 @@ class CallerWatch(Generic[Stream]):
 class WatchStream(abc.ABC):
     """A Watch stream to one node, which carries the subscriptions of several callers."""
 
-    def __init__(self, address: str) -> None:
+    def __init__(self, address: str, balancer: Balancer) -> None:
         self.address = address
+        self._balancer = balancer
         self.subscriptions: Subscriptions[CallerWatch[Any]] = Subscriptions()
         self.is_closed = False  # A closed stream accepts no new subscriptions.
+
+    @property
+    def silence_limit_s(self) -> float:
+        """The time without an event or a heartbeat after which the node is abandoned."""
+        return heartbeats.get_silence_limit_s(self._balancer.table.topology.feature_level)
 
     @abc.abstractmethod
     def send(self, request: change_pb2.WatchRequest) -> None:
@@ -100,7 +109,14 @@ class WatchStream(abc.ABC):
         """Pass an event from the node to the watch that subscribes to its account, if any."""
         watch = self.subscriptions.route_event(response)
         if watch is not None:
+            if response.end.reason in STALE_REASONS:
+                self.record_failure(response.account_id)
             watch.put(response)
+
+    def record_failure(self, account_id: str) -> None:
+        """Direct the next subscriptions in an account's shard to another node."""
+        shard = self._balancer.table.topology.find_shard(account_id)
+        self._balancer.record_failed_watch(shard, self.address)
 
     def leave(self, account_id: str) -> None:
         """Unsubscribe from an account, and close the stream if no subscription remains."""

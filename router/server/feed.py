@@ -24,7 +24,8 @@ from mailraft.wire.server import access
 START_TIMEOUT_S = 10.0
 # An election is shorter than this, and is not reported as a delay.
 DELAYED_AFTER_S = 3.0
-SILENCE_TIMEOUT_S = 2 * feed.HEARTBEAT_S
+# This suits nodes before 0.9.0. From feature level 8 on, the dispatcher has a shorter limit.
+SILENCE_TIMEOUT_S = 10.0
 CHECK_INTERVAL_S = 0.5
 REOPEN_PAUSE_S = 0.2
 QUEUED_PAGES_MAX = 16
@@ -173,7 +174,11 @@ class _FeedMerger:
         """Queue the pages of one stream, and then the way in which it has ended."""
         try:
             with suppress(*_TEMPORARY_ERRORS):
-                await self._queue_pages(slots, request)
+                try:
+                    await self._queue_pages(slots, request)
+                except errors.ReplicaLaggingError:
+                    # The replica has already been stale or silent for longer than an election.
+                    self._interrupted_s[slots] = time.monotonic() - DELAYED_AFTER_S
             await asyncio.gather(
                 asyncio.sleep(REOPEN_PAUSE_S), self._dispatcher.nodes.refresh(REOPEN_PAUSE_S)
             )

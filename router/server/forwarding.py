@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Callable, Sequence
+from contextlib import aclosing
 from itertools import islice
 from typing import Any, NamedTuple, Protocol
 
@@ -167,8 +168,16 @@ class Forwarder:
 
         async def call(request: Any, context: Context) -> AsyncIterator[Any]:
             await self._dispatcher.nodes.install(self._node.get_map())
-            async for response in remote(request, context):
-                yield response
+            has_map = metadata.is_routed(context.invocation_metadata())
+            was_current = False
+            async with aclosing(remote(request, context)) as responses:
+                async for response in responses:
+                    yield response
+                    if response.delayed and was_current and has_map:
+                        # This node may be the one that is cut off. Clients of every release turn
+                        # to another node after an error without a reason.
+                        raise errors.UnavailableError("this node cannot read the whole feed")
+                    was_current = not response.delayed
 
         return call
 

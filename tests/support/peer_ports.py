@@ -77,3 +77,13 @@ async def wait_until_framed(cluster: LocalCluster) -> None:
             framed = {f"n{each}": ("framed", "connected") for each in cluster.nodes if each != node}
             while await read_transports(cluster, node) != framed:  # noqa: ASYNC110
                 await asyncio.sleep(0.05)
+
+
+async def wait_until_cut_off(cluster: LocalCluster, node: int) -> None:
+    """Wait until a node neither sends Raft messages nor is sent any."""
+    down = ("none", "down")
+    async with asyncio.timeout(DEADLINE_S):
+        for other in set(cluster.nodes) - {node}:
+            for sender, receiver in ((node, other), (other, node)):
+                while (await read_transports(cluster, sender))[f"n{receiver}"] != down:  # noqa: ASYNC110
+                    await asyncio.sleep(0.05)

@@ -73,14 +73,22 @@ class AccountPosition(NamedTuple):
 class _AccountSignal:
     """An AccountWatcher that calls a function. The event is None if the account was deleted."""
 
-    def __init__(self, notify: Callable[[change_pb2.WatchResponse | None], None]) -> None:
+    def __init__(
+        self,
+        notify: Callable[[change_pb2.WatchResponse | None], None],
+        on_outage: Callable[[], None] = lambda: None,
+    ) -> None:
         self._notify = notify
+        self._on_outage = on_outage
 
     def account_changed(self, event: change_pb2.WatchResponse) -> None:
         self._notify(event)
 
     def account_deleted(self) -> None:
         self._notify(None)
+
+    def account_unreachable(self) -> None:
+        self._on_outage()
 
 
 class ChangeFollower:
@@ -94,6 +102,8 @@ class ChangeFollower:
         self, context: JmapContext, watching: AccountWatchRegistry, seat: CommandSeat
     ) -> None:
         self.is_closed = False
+        # This is called while the changes of the user's own account cannot be followed.
+        self.on_outage: Callable[[], None] = lambda: None
         self.positions: dict[str, AccountPosition] = {}
         self._seat = seat
         self._wakeup = asyncio.Event()
@@ -161,6 +171,12 @@ class ChangeFollower:
     def _mark(self, *account_ids: str) -> None:
         self._outdated.update(account_ids)
         self._wakeup.set()
+
+    def _handle_outage(self, name: str) -> None:
+        # The outage of a shared account must not cost the user the events of all others.
+        if name == self._user.own.name:
+            # The registry is iterating over its watchers, so none may leave now.
+            asyncio.get_running_loop().call_soon(self.on_outage)
 
     def _mark_source(self, name: str) -> None:
         self._outdated_sources.add(name)
@@ -230,7 +246,9 @@ class ChangeFollower:
         entry = account.entry
         if entry.id not in self._watches and not self.is_closed:
             self._watches[entry.id] = ExitStack()
-            signal = _AccountSignal(lambda _: self._mark(entry.id))
+            signal = _AccountSignal(
+                lambda _: self._mark(entry.id), partial(self._handle_outage, entry.name)
+            )
             watch = self._watching.watch(entry.name, entry.incarnation, signal)
             self._watches[entry.id].enter_context(watch)
         known = self.positions.get(entry.id, AccountPosition())

@@ -166,6 +166,7 @@ class JmapWebSocket:
         push_state = self._push_state if choice.push_state is None else choice.push_state
         self._disable_push()
         follower = self._api.create_follower(self._user, self._watching)
+        follower.on_outage = self.close  # JMAP has no message that reports a delay.
         self._follower = follower
         await follower.start(choice.types, push_state)
         self._push_state = follower.push_state

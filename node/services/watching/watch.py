@@ -7,6 +7,9 @@ client reads nothing for base.SLOW_READER_TIMEOUT_S ends with OVERLOADED.
 
 New mail is reported at once. Other changes that closely follow an event are merged, so that a burst
 of flag changes does not cost one event each.
+
+A stale replica (staleness.py) ends its subscriptions. If no replica of the node is current, the
+whole stream ends, because the client needs another node.
 """
 
 from __future__ import annotations
@@ -26,7 +29,7 @@ from mailraft.node.mailstore.errors import MailstoreError
 from mailraft.node.mailstore.queries import changes, queries
 from mailraft.node.mailstore.splits import ownership
 from mailraft.node.replica.shard import Replica
-from mailraft.node.services import convert, read_levels, stale_routes, validate
+from mailraft.node.services import convert, read_levels, stale_routes, staleness, validate
 from mailraft.node.services.base import HandlerCall, NodeBackend, to_error
 from mailraft.node.services.rights import grantees
 from mailraft.node.services.rights.watches import WatchFilter
@@ -39,7 +42,8 @@ from mailraft.node.services.watching.changes import (
 )
 from mailraft.v1 import change_pb2 as pb
 from mailraft.v1 import common_pb2
-from mailraft.wire import errors, feature_levels, tokens
+from mailraft.wire import errors, feature_levels, heartbeats, tokens
+from mailraft.wire.metadata import is_routed
 from mailraft.wire.server import access
 
 ACCOUNTS_PER_STREAM_MAX = 10_000
@@ -47,8 +51,10 @@ ACCOUNTS_PER_STREAM_MAX = 10_000
 PENDING_RESPONSES_MAX = 1_000
 # The maximum number of subscription requests that one stream processes concurrently.
 SUBSCRIBING_MAX = 100
-HEARTBEAT_S = 15.0
-# The interval at which a stream checks whether its replicas stopped or installed a snapshot.
+HEARTBEAT_S = heartbeats.SLOW_HEARTBEAT_S
+# A node counts as isolated if each of its replicas has been unconfirmed for this long.
+ISOLATED_AFTER_S = 0.9
+# The interval at which a stream checks for replicas that stopped, are stale or have a new snapshot.
 CHECK_INTERVAL_S = 1.0
 SUBSCRIBE_DEADLINE_S = 5.0
 # For this time after an event, the changes of that account are merged until one adds a message.
@@ -72,6 +78,7 @@ class _AccountSubscription:
     kinds: frozenset[changes.ObjectKind]
     view: object  # The replica's view at the last read. Installing a snapshot replaces the view.
     filter: WatchFilter | None = None  # Only a delegate has one.
+    started_s: float = 0.0
     next_message: int = 0  # The account's next message number at the last event.
     merge_until_s: float = -math.inf
     merge_timer: asyncio.TimerHandle | None = None
@@ -115,13 +122,16 @@ class WatchHandler:
         self._hub = _WatchHub()
 
     async def Watch(
-        self, requests: AsyncIterator[pb.WatchRequest], _: HandlerCall
+        self, requests: AsyncIterator[pb.WatchRequest], call: HandlerCall
     ) -> AsyncGenerator[pb.WatchResponse, None]:
         """Stream changes of the subscribed accounts until the client closes its side.
 
-        Raises SHUTTING_DOWN when this node stops.
+        Raises SHUTTING_DOWN when this node stops, and UNAVAILABLE when it is isolated.
         """
-        stream = _AccountWatchStream(self._node, self._hub)
+        has_map = is_routed(call.metadata)
+        # Routers and clients share a few streams, whereas plain stubs may have one for each user.
+        heartbeat_s = heartbeats.HEARTBEAT_S if has_map else HEARTBEAT_S
+        stream = _AccountWatchStream(self._node, self._hub, caller_has_map=has_map)
         reading = asyncio.ensure_future(stream.read(requests))
         stop = asyncio.ensure_future(self._stopping.wait())
         tasks = (reading, stop)
@@ -131,17 +141,17 @@ class WatchHandler:
         try:
             while not stop.done():
                 response = stream.next_response()
+                if response is None and self._node.now_s() - last_sent_s >= heartbeat_s:
+                    heartbeat = pb.WatchHeartbeat(time_ms=self._node.wall_ms())
+                    response = pb.WatchResponse(heartbeat=heartbeat)
                 if response is None and stream.has_changed_accounts:
                     await asyncio.sleep(0)
                     continue
                 if response is None and reading.done():
                     reading.result()  # This propagates an exception from reading the requests.
                     return
-                if response is None and self._node.now_s() - last_sent_s >= HEARTBEAT_S:
-                    heartbeat = pb.WatchHeartbeat(time_ms=self._node.wall_ms())
-                    response = pb.WatchResponse(heartbeat=heartbeat)
                 if response is None:
-                    await stream.wait(CHECK_INTERVAL_S)
+                    await stream.wait(stream.next_check_s - self._node.now_s())
                     continue
                 yield response
                 last_sent_s = self._node.now_s()
@@ -162,6 +172,16 @@ class _WatchHub:
         # Keyed by the storage key of the account's record.
         self._streams: dict[bytes, dict[_AccountWatchStream, str]] = {}
         self._listening: dict[Replica, tuple[Callable[[], None], int]] = {}
+        self._is_isolated = False
+        self._isolation_checked_s = -math.inf
+
+    def is_isolated(self, node: NodeBackend) -> bool:
+        """Return whether no replica of the node is current. All streams share a recent result."""
+        if node.now_s() - self._isolation_checked_s >= CHECK_INTERVAL_S / 2:
+            self._isolation_checked_s = node.now_s()
+            times_s = [each.measure_unconfirmed_s() for each in node.replicas() if not each.stopped]
+            self._is_isolated = min(times_s, default=0.0) >= ISOLATED_AFTER_S
+        return self._is_isolated
 
     def add(
         self, stream: _AccountWatchStream, account_id: str, subscription: _AccountSubscription
@@ -212,8 +232,10 @@ class _WatchHub:
 class _AccountWatchStream:
     """The subscriptions and the pending responses of one Watch stream."""
 
-    def __init__(self, node: NodeBackend, hub: _WatchHub) -> None:
+    def __init__(self, node: NodeBackend, hub: _WatchHub, *, caller_has_map: bool = False) -> None:
         self._node, self._hub = node, hub
+        self._caller_has_map = caller_has_map
+        self._is_isolated = False
         self._subscriptions: dict[str, _AccountSubscription] = {}
         self._responses: deque[pb.WatchResponse] = deque()
         self._changed_accounts: dict[
@@ -222,7 +244,7 @@ class _AccountWatchStream:
         # The task that processes the latest request for each account.
         self._request_tasks: dict[str, asyncio.Task[None]] = {}
         self._wakeup, self._has_capacity = asyncio.Event(), asyncio.Event()
-        self._checked_s = node.now_s()
+        self.next_check_s = node.now_s() + CHECK_INTERVAL_S
 
     def wake(self) -> None:
         self._wakeup.set()
@@ -317,7 +339,9 @@ class _AccountWatchStream:
             else None
         )
         call = HandlerCall(self._node, self._node.now_s() + SUBSCRIBE_DEADLINE_S)
-        with stale_routes.owning(self._node.replica_for_account(account_id), account_id, call):
+        replica = self._node.replica_for_account(account_id)
+        await self._refuse_if_isolated(replica)
+        with stale_routes.owning(replica, account_id, call):
             snapshot = await self._read_account(account_id, since, options, call)
         # Nothing below awaits, so no change can be missed before the subscription is registered.
         visible = WatchFilter(snapshot.view, account_id, grantee_ids) if grantee_ids else None
@@ -337,11 +361,20 @@ class _AccountWatchStream:
         subscription = _AccountSubscription(
             snapshot.replica, prefix, since, position, kinds, snapshot.replica.view, visible
         )
+        subscription.started_s = self._node.now_s()
         self._subscriptions[account_id] = subscription
         self._hub.add(self, account_id, subscription)
         change = pb.WatchChange(state=make_state_token(since, position), subscribed=True)
         self._enqueue(pb.WatchResponse(account_id=account_id, change=change))
         self.mark_changed(account_id)
+
+    async def _refuse_if_isolated(self, replica: Replica) -> None:
+        if staleness.is_stale(replica, self._node) and self._hub.is_isolated(self._node):
+            try:
+                await staleness.require_current(replica, self._node)
+            except errors.ReplicaLaggingError:
+                self._is_isolated = True
+                raise
 
     def _parse_principal(
         self, account_id: str, subscribe: pb.WatchSubscribe
@@ -398,12 +431,20 @@ class _AccountWatchStream:
     def next_response(self) -> pb.WatchResponse | None:
         """Return the next response to send, or None if none was found.
 
-        After None, call this again as long as `has_changed_accounts` is true.
+        After None, call this again as long as `has_changed_accounts` is true. Raises UNAVAILABLE
+        if the node is isolated.
         """
         now_s = self._node.now_s()
-        if now_s - self._checked_s >= CHECK_INTERVAL_S:
-            self._checked_s = now_s
+        if now_s >= self.next_check_s:
+            self.next_check_s = now_s + CHECK_INTERVAL_S
             self._check_replicas()
+            self._check_staleness()
+        if self._is_isolated:
+            message = f"{self._node.node_name} is isolated: {staleness.STALE_REASON}"
+            if self._caller_has_map:
+                # Routers and clients of every release avoid a node after an error without a reason.
+                raise errors.UnavailableError(message)
+            raise errors.ReplicaLaggingError(message)
         silent_accounts = 0
         while self._responses or self._changed_accounts:
             if self._responses:
@@ -443,6 +484,28 @@ class _AccountWatchStream:
                 )
             elif subscription.view is not replica.view:
                 self.mark_changed(account_id)
+
+    def _check_staleness(self) -> None:
+        """End the subscriptions whose replica is stale, or note that the node is isolated."""
+        replicas = {each.replica for each in self._subscriptions.values()}
+        if max((each.measure_unconfirmed_s() for each in replicas), default=0) < ISOLATED_AFTER_S:
+            return
+        # This comes early, so that replicas without streams have time to seek their evidence.
+        is_isolated = self._hub.is_isolated(self._node)
+        stale = {each for each in replicas if staleness.is_stale(each, self._node)}
+        if stale and is_isolated:
+            self._is_isolated = True
+            return
+        # Clients before 0.9.0 renew all their subscriptions when one ends. Without a minimum
+        # lifetime, one shard without a majority would deprive them of the events of all others.
+        cutoff_s = self._node.now_s() - staleness.UNCONFIRMED_MAX_S
+        for account_id, subscription in list(self._subscriptions.items()):
+            if subscription.replica in stale and subscription.started_s <= cutoff_s:
+                error = subscription.replica.lagging_error(staleness.STALE_REASON)
+                if self._caller_has_map:
+                    # This reason makes the caller look up the current leader.
+                    error = errors.StaleRouteError(error.message)
+                self._end(account_id, error)
 
     def _build_change(self, account_id: str) -> pb.WatchChange | None:
         subscription = self._subscriptions[account_id]

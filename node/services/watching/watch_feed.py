@@ -12,7 +12,7 @@ from mailraft.node.consensus import forcing
 from mailraft.node.mailstore import feed_records
 from mailraft.node.mailstore.splits import ownership
 from mailraft.node.replica.shard import Replica
-from mailraft.node.services import read_levels, validate
+from mailraft.node.services import read_levels, staleness, validate
 from mailraft.node.services.base import HandlerCall
 from mailraft.node.services.watching.feed_reader import FeedReader
 from mailraft.node.services.watching.shard_streams import check_running, wait_for_wakeup
@@ -65,13 +65,12 @@ class FeedHandler:
         stop_listening = replica.listen(lambda _: wakeup.set())
         try:
             yield pb.WatchFeedRangeResponse(position=reader.encode_position())
-            confirmed_s = call.node.now_s()
+            heartbeat_sent_s = call.node.now_s()
             while self._can_serve(replica, slots):
                 reader.check_history(forcing.history_number(replica.applied_index))
-                if call.node.now_s() - confirmed_s >= feed.HEARTBEAT_S:
-                    await _confirm_current(replica, call)
+                if call.node.now_s() - heartbeat_sent_s >= feed.HEARTBEAT_S:
                     yield pb.WatchFeedRangeResponse(position=reader.encode_position())
-                    confirmed_s = call.node.now_s()
+                    heartbeat_sent_s = call.node.now_s()
                 elif reader.has_more(replica.view):
                     events = reader.read_page(replica.view)
                     pause_s = 0 if reader.has_more(replica.view) else BATCH_PAUSE_S
@@ -82,6 +81,7 @@ class FeedHandler:
                     await asyncio.sleep(pause_s)
                 else:
                     await wait_for_wakeup(wakeup, CHECK_INTERVAL_S)
+                await staleness.require_current(replica, call.node)
         finally:
             stop_listening()
 

@@ -26,18 +26,18 @@ from mailraft.node.engine import keys
 from mailraft.node.mailstore.clock import jumps
 from mailraft.node.mailstore.queries import changes_shard, queries
 from mailraft.node.replica.shard import Replica
-from mailraft.node.services import convert, read_levels, stale_routes, validate
+from mailraft.node.services import convert, read_levels, stale_routes, staleness, validate
 from mailraft.node.services.base import HandlerCall
 from mailraft.node.services.watching.changes import TYPES_BY_KIND
 from mailraft.node.services.watching.shard_streams import check_running, wait_for_wakeup
 from mailraft.v1 import change_pb2 as pb
 from mailraft.wire import errors, feature_levels, tokens
 from mailraft.wire.caches import SMALL_ENTRY_BYTES
+from mailraft.wire.heartbeats import HEARTBEAT_S
 from mailraft.wire.memory import process_budget
 from mailraft.wire.server import access
 from mailraft.wire.slots import SLOTS, compute_slot
 
-HEARTBEAT_S = 15.0
 CHECK_INTERVAL_S = 1.0
 # If more accounts than this have unsent changes, all accounts of the shard are scanned instead.
 CHANGED_ACCOUNTS_MAX = 100_000
@@ -65,7 +65,8 @@ class WatchShardHandler:
     ) -> AsyncIterator[pb.WatchShardResponse]:
         """Stream the changes of a shard after the request's cursor, or from now if it has none.
 
-        Raises SHARD_NOT_FOUND, STATE_TOO_OLD, or SHUTTING_DOWN when the local replica stops.
+        Raises SHARD_NOT_FOUND, STATE_TOO_OLD, SHUTTING_DOWN when the local replica stops, or
+        REPLICA_LAGGING when it is stale.
         """
         if request.read_options.min_state:
             raise validate.bad_field_error(
@@ -76,6 +77,7 @@ class WatchShardHandler:
         replica = read_levels.find_shard_replica(
             request.shard, request.read_options.require_replica, call
         )
+        await staleness.require_current(replica, call.node)
         point = await read_levels.wait_for_level(replica, level, call)
         since = _ShardCursor(
             request.shard,
@@ -114,6 +116,7 @@ class WatchShardHandler:
         view, last_sent_s = replica.view, call.node.now_s()
         sent = _SentStates()
         while True:
+            await staleness.require_current(replica, call.node)
             check_running(replica, self._stopping)
             if replica.view is not view:  # The replica has installed a snapshot.
                 view = replica.view
@@ -129,6 +132,11 @@ class WatchShardHandler:
             until_ms = jumps.read_clock_ms(view)
             rewinds = changes_shard.count_rewinds(view)
             async for name in _iterate_accounts(replica, changed_accounts, slots):
+                # A long scan that finds no changes must not look like a frozen node.
+                if call.node.now_s() - last_sent_s >= HEARTBEAT_S:
+                    await staleness.require_current(replica, call.node)
+                    yield since.make_response()
+                    last_sent_s = call.node.now_s()
                 if name not in access.get_scope():
                     continue
                 after = 0

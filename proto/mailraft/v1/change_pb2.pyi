@@ -678,7 +678,7 @@ Global___MailboxModseq: _TypeAlias = MailboxModseq  # noqa: Y015
 
 @_typing.final
 class WatchHeartbeat(_message.Message):
-    """Sent after 15 seconds without another event, to show that the stream is alive."""
+    """Sent after at most 15 seconds without another event, to show that the stream is alive."""
 
     DESCRIPTOR: _descriptor.Descriptor
 

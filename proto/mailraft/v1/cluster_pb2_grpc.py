@@ -88,7 +88,8 @@ class ClusterServiceServicer:
 
     def WatchClusterMap(self, request, context):
         """Streams the cluster map immediately and on every new epoch, and streams leader hints as they
-        change. Errors: SHUTTING_DOWN, after which the client should watch another server.
+        change. Errors: SHUTTING_DOWN and REPLICA_LAGGING, after which the client should watch another
+        server.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

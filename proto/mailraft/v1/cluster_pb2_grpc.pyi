@@ -41,7 +41,8 @@ class ClusterServiceStub:
     """Returns the cluster map."""
     WatchClusterMap: _grpc.UnaryStreamMultiCallable[_cluster_pb2.WatchClusterMapRequest, _cluster_pb2.WatchClusterMapResponse]
     """Streams the cluster map immediately and on every new epoch, and streams leader hints as they
-    change. Errors: SHUTTING_DOWN, after which the client should watch another server.
+    change. Errors: SHUTTING_DOWN and REPLICA_LAGGING, after which the client should watch another
+    server.
     """
     ListNodes: _grpc.UnaryUnaryMultiCallable[_cluster_pb2.ListNodesRequest, _cluster_pb2.ListNodesResponse]
     """Lists the nodes by ID, with their health as far as it is known. Errors: BAD_PAGE_TOKEN."""
@@ -67,7 +68,8 @@ class ClusterServiceAsyncStub(ClusterServiceStub):
     """Returns the cluster map."""
     WatchClusterMap: _aio.UnaryStreamMultiCallable[_cluster_pb2.WatchClusterMapRequest, _cluster_pb2.WatchClusterMapResponse]  # type: ignore[assignment]
     """Streams the cluster map immediately and on every new epoch, and streams leader hints as they
-    change. Errors: SHUTTING_DOWN, after which the client should watch another server.
+    change. Errors: SHUTTING_DOWN and REPLICA_LAGGING, after which the client should watch another
+    server.
     """
     ListNodes: _aio.UnaryUnaryMultiCallable[_cluster_pb2.ListNodesRequest, _cluster_pb2.ListNodesResponse]  # type: ignore[assignment]
     """Lists the nodes by ID, with their health as far as it is known. Errors: BAD_PAGE_TOKEN."""
@@ -102,7 +104,8 @@ class ClusterServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_abc.Iterator[_cluster_pb2.WatchClusterMapResponse], _abc.AsyncIterator[_cluster_pb2.WatchClusterMapResponse]]:
         """Streams the cluster map immediately and on every new epoch, and streams leader hints as they
-        change. Errors: SHUTTING_DOWN, after which the client should watch another server.
+        change. Errors: SHUTTING_DOWN and REPLICA_LAGGING, after which the client should watch another
+        server.
         """
 
     @_abc_1.abstractmethod

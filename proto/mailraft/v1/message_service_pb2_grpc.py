@@ -336,7 +336,8 @@ class MessageServiceServicer:
 
     def Watch(self, request_iterator, context):
         """Streams change notifications for many accounts. An error that concerns one account is reported
-        as a WatchEnd event. The stream ends with SHUTTING_DOWN when the server stops.
+        as a WatchEnd event. The stream ends with SHUTTING_DOWN when the server stops. If a replica is
+        cut off from its majority, the subscription or the stream ends with a retryable error.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -345,7 +346,8 @@ class MessageServiceServicer:
     def WatchShard(self, request, context):
         """Streams all changes in a shard, for use by indexers. Errors: SHARD_NOT_FOUND, STATE_TOO_OLD,
         METHOD_NOT_ALLOWED. After a split, STATE_TOO_OLD has the metadata `cursor`, `child_shard` and
-        `child_cursor`, with which both shards can be watched without missing a change.
+        `child_cursor`, with which both shards can be watched without missing a change. After
+        REPLICA_LAGGING, resume at another server.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

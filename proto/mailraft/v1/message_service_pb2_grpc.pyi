@@ -133,12 +133,14 @@ class MessageServiceStub:
     """
     Watch: _grpc.StreamStreamMultiCallable[_change_pb2.WatchRequest, _change_pb2.WatchResponse]
     """Streams change notifications for many accounts. An error that concerns one account is reported
-    as a WatchEnd event. The stream ends with SHUTTING_DOWN when the server stops.
+    as a WatchEnd event. The stream ends with SHUTTING_DOWN when the server stops. If a replica is
+    cut off from its majority, the subscription or the stream ends with a retryable error.
     """
     WatchShard: _grpc.UnaryStreamMultiCallable[_change_pb2.WatchShardRequest, _change_pb2.WatchShardResponse]
     """Streams all changes in a shard, for use by indexers. Errors: SHARD_NOT_FOUND, STATE_TOO_OLD,
     METHOD_NOT_ALLOWED. After a split, STATE_TOO_OLD has the metadata `cursor`, `child_shard` and
-    `child_cursor`, with which both shards can be watched without missing a change.
+    `child_cursor`, with which both shards can be watched without missing a change. After
+    REPLICA_LAGGING, resume at another server.
     """
     WaitCommitted: _grpc.UnaryUnaryMultiCallable[_message_service_pb2.WaitCommittedRequest, _message_service_pb2.WaitCommittedResponse]
     """Waits until the outcome of a mutation is known, typically one that was acknowledged at
@@ -247,12 +249,14 @@ class MessageServiceAsyncStub(MessageServiceStub):
     """
     Watch: _aio.StreamStreamMultiCallable[_change_pb2.WatchRequest, _change_pb2.WatchResponse]  # type: ignore[assignment]
     """Streams change notifications for many accounts. An error that concerns one account is reported
-    as a WatchEnd event. The stream ends with SHUTTING_DOWN when the server stops.
+    as a WatchEnd event. The stream ends with SHUTTING_DOWN when the server stops. If a replica is
+    cut off from its majority, the subscription or the stream ends with a retryable error.
     """
     WatchShard: _aio.UnaryStreamMultiCallable[_change_pb2.WatchShardRequest, _change_pb2.WatchShardResponse]  # type: ignore[assignment]
     """Streams all changes in a shard, for use by indexers. Errors: SHARD_NOT_FOUND, STATE_TOO_OLD,
     METHOD_NOT_ALLOWED. After a split, STATE_TOO_OLD has the metadata `cursor`, `child_shard` and
-    `child_cursor`, with which both shards can be watched without missing a change.
+    `child_cursor`, with which both shards can be watched without missing a change. After
+    REPLICA_LAGGING, resume at another server.
     """
     WaitCommitted: _aio.UnaryUnaryMultiCallable[_message_service_pb2.WaitCommittedRequest, _message_service_pb2.WaitCommittedResponse]  # type: ignore[assignment]
     """Waits until the outcome of a mutation is known, typically one that was acknowledged at
@@ -478,7 +482,8 @@ class MessageServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_abc.Iterator[_change_pb2.WatchResponse], _abc.AsyncIterator[_change_pb2.WatchResponse]]:
         """Streams change notifications for many accounts. An error that concerns one account is reported
-        as a WatchEnd event. The stream ends with SHUTTING_DOWN when the server stops.
+        as a WatchEnd event. The stream ends with SHUTTING_DOWN when the server stops. If a replica is
+        cut off from its majority, the subscription or the stream ends with a retryable error.
         """
 
     @_abc_1.abstractmethod
@@ -489,7 +494,8 @@ class MessageServiceServicer(metaclass=_abc_1.ABCMeta):
     ) -> _typing.Union[_abc.Iterator[_change_pb2.WatchShardResponse], _abc.AsyncIterator[_change_pb2.WatchShardResponse]]:
         """Streams all changes in a shard, for use by indexers. Errors: SHARD_NOT_FOUND, STATE_TOO_OLD,
         METHOD_NOT_ALLOWED. After a split, STATE_TOO_OLD has the metadata `cursor`, `child_shard` and
-        `child_cursor`, with which both shards can be watched without missing a change.
+        `child_cursor`, with which both shards can be watched without missing a change. After
+        REPLICA_LAGGING, resume at another server.
         """
 
     @_abc_1.abstractmethod

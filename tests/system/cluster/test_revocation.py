@@ -24,19 +24,9 @@ from mailraft.cluster.local.cluster import LocalCluster, LocalOptions
 from mailraft.cluster.ops.certs import authority, revocation_file
 from mailraft.wire.credentials import Credentials
 from mailraft.wire.server.access import Role
-from peer_ports import encode_hello, greet, read_transports, wait_until_framed
+from peer_ports import encode_hello, greet, wait_until_cut_off, wait_until_framed
 
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("processes"), pytest.mark.timeout(240)]
-DOWN = ("none", "down")
-
-
-async def wait_until_cut_off(cluster: LocalCluster, node: int) -> None:
-    """Wait until a node neither sends Raft messages nor is sent any."""
-    async with asyncio.timeout(DEADLINE_S):
-        for other in set(cluster.nodes) - {node}:
-            for sender, receiver in ((node, other), (other, node)):
-                while (await read_transports(cluster, sender))[f"n{receiver}"] != DOWN:  # noqa: ASYNC110
-                    await asyncio.sleep(0.05)
 
 
 def deliver(address: str) -> int:

@@ -11,7 +11,6 @@ import pytest
 from tests.unit.router.fakes import FakeCluster, fake_cluster, make_delivery, open_dispatcher
 
 from mailraft.client import Client, WatchList
-from mailraft.router.aio import watch
 from mailraft.router.aio.watch import Watches
 from mailraft.router.core.subscriptions import Subscriptions
 from mailraft.v1 import change_pb2, cluster_pb2, error_pb2
@@ -161,7 +160,7 @@ async def test_a_silent_node_is_abandoned(monkeypatch: pytest.MonkeyPatch) -> No
     """If a connected node sends no heartbeat, its subscriptions end and new ones go to another
     node.
     """
-    monkeypatch.setattr(watch, "STREAM_SILENT_S", 0.3)
+    monkeypatch.setattr("mailraft.wire.heartbeats.get_silence_limit_s", lambda _: 0.3)
     async with (
         asyncio.timeout(20),
         fake_cluster(3, 1) as cluster,

@@ -204,9 +204,11 @@ def test_an_extended_call_remembers_an_unknown_outcome() -> None:
 
 
 def test_an_unknown_replica_fails_without_an_attempt() -> None:
-    """A request for a replica that is not in the map fails without any attempt or pause."""
+    """A request for a replica that even a refreshed map lacks fails without any attempt."""
+    call = CallFixture().make_call(Destination(1, ReplicaTarget.EXACT, replica_id=9))
+    assert [type(call.next_step()) for _ in range(3)] == [FetchMap, Backoff, FetchMap]
     with pytest.raises(errors.ReplicaNotFoundError):
-        CallFixture().make_call(Destination(1, ReplicaTarget.EXACT, replica_id=9)).next_step()
+        call.next_step()
 
 
 @pytest.mark.parametrize("remaining_s", [-1.0, 0.5, 60.0])
@@ -222,3 +224,26 @@ def test_the_fast_path_plans_the_same_first_attempt(
     )
     expected = RoutedCall(balancer, destination, clock() + remaining_s).next_step()
     assert plan_first_attempt(balancer, destination, remaining_s, None) == expected
+
+
+def test_an_unknown_replica_refreshes_the_map() -> None:
+    """A replica that has just moved is found, although the caller's map lacks it."""
+    fixture = CallFixture()
+    call = fixture.make_call(Destination(1, ReplicaTarget.EXACT, replica_id=77))
+    assert isinstance(call.next_step(), FetchMap)
+    newer = make_cluster_map()
+    newer.epoch += 1
+    newer.shards[0].replicas[2].replica_id = 77
+    fixture.balancer.install(newer)
+    assert next_address(call) == "c"
+
+
+def test_a_watch_avoids_the_node_at_which_it_failed() -> None:
+    """It returns to that node only if all others have failed too."""
+    fixture = CallFixture()
+    fixture.balancer.record_failed_watch(1, "a")
+    for suspect, expected in (("b", "c"), ("c", "a")):
+        fixture.balancer.loads.mark_suspect(suspect)
+        call = fixture.make_call(Destination(1, ReplicaTarget.LEADER), stream=True)
+        call.avoid_failed_watch()
+        assert next_address(call) == expected

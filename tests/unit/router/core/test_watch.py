@@ -1,5 +1,8 @@
 """The watch state machine that both drivers share, tested without any I/O."""
 
+from mailraft.router.core.balancer import Balancer
+from mailraft.router.core.loads import NodeLoads
+from mailraft.router.core.placeholder_map import make_placeholder_map
 from mailraft.router.core.subscriptions import EVENTS_WAITING_MAX
 from mailraft.router.core.watch import CallerWatch, WatchStream, WatchStreamPool
 from mailraft.v1 import change_pb2
@@ -10,7 +13,7 @@ class RecordingStream(WatchStream):
     """A stream that records its requests and whether it was cancelled."""
 
     def __init__(self, address: str) -> None:
-        super().__init__(address)
+        super().__init__(address, Balancer(make_placeholder_map([address]), NodeLoads(lambda: 0.0)))
         self.requests: list[change_pb2.WatchRequest] = []
         self.cancelled = False
 
