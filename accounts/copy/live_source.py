@@ -11,7 +11,7 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 
 from mailraft.accounts.copy.index import CopyIndex
-from mailraft.accounts.copy.source import SourceScan
+from mailraft.accounts.copy.source import SourceScan, fetch_live_body
 from mailraft.accounts.copy.target import read_state
 from mailraft.client import AsyncClient, ObjectType
 from mailraft.client.calls import INBOX_ID, MAILBOXES_PAGE
@@ -72,10 +72,7 @@ class LiveSource:
         return await self._client.fetch_small_bodies(self._account_id, ids)
 
     async def read_body(self, message: message_pb2.Message) -> bytes | None:
-        try:
-            return await self._client.fetch_body(self._account_id, message.id)
-        except errors.MessageNotFoundError:
-            return None
+        return await fetch_live_body(self._client, self._account_id, message.id)
 
     async def read_documents(self, names: Sequence[str]) -> dict[str, document_pb2.Document]:
         found = await self._client.get_documents(self._account_id, names)

@@ -10,7 +10,6 @@ import asyncio
 import hashlib
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable, Sequence
-from contextlib import suppress
 from typing import NamedTuple
 
 from mailraft.accounts.copy.index import CopyIndex, CopyMode, Original
@@ -18,10 +17,11 @@ from mailraft.accounts.copy.journal import CopyJournal
 from mailraft.accounts.copy.mailboxes import MailboxPlan
 from mailraft.accounts.copy.messages import choose_memberships, get_memberships
 from mailraft.accounts.copy.policy import CopyPolicy
+from mailraft.accounts.copy.source import fetch_live_body
 from mailraft.accounts.copy.target import CopyTarget
 from mailraft.v1.mailbox_pb2 import Mailbox
 from mailraft.v1.message_pb2 import Message
-from mailraft.wire import errors, tokens
+from mailraft.wire import tokens
 from mailraft.wire.limits import PAGE_SIZE_MAX
 
 
@@ -124,10 +124,8 @@ class MessageMatcher:
         if original.copy_id:
             return
         for each in self._index.list_unhashed(original.message):
-            raw = b""
-            with suppress(errors.MessageNotFoundError):  # It was expunged in the meantime.
-                raw = await self._target.client.fetch_body(self._target.account_id, each)
-            self._index.set_hash(each, hashlib.sha256(raw).digest())
+            raw = await fetch_live_body(self._target.client, self._target.account_id, each)
+            self._index.set_hash(each, hashlib.sha256(raw or b"").digest())
         if found := self._index.find_identical(original, mailbox_id=mailbox_id, copy_id=copy_id):
             self._pair(original, found)
 

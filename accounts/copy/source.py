@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from typing import Protocol
 
 from mailraft.accounts.copy.index import CopyIndex
+from mailraft.client import AsyncClient, errors
 from mailraft.v1 import document_pb2, mailbox_pb2, message_pb2
 
 
@@ -50,3 +51,22 @@ class CopySource(Protocol):
 
     async def read_documents(self, names: Sequence[str]) -> dict[str, document_pb2.Document]:
         """Return those of the documents that exist, with their content, by name."""
+
+
+async def fetch_live_body(client: AsyncClient, account_id: str, message_id: str) -> bytes | None:
+    """Return the bytes of a message in the cluster, or None if it has been expunged.
+
+    A lost body raises BlobCorruptError. The copy must not go on to delete such a message, because a
+    backup or a node that returns can still repair it.
+    """
+    try:
+        return await client.fetch_body(account_id, message_id)
+    except errors.MessageNotFoundError:
+        return None
+    except errors.BlobCorruptError as error:
+        raise errors.BlobCorruptError(
+            f"message {message_id} of {account_id} cannot be read ({error.message}); repair it "
+            "from a backup or expunge it, and repeat the command; `mailraft check repair` lists "
+            "the lost messages",
+            detail=error.detail,
+        ) from error

@@ -192,9 +192,11 @@ class _DomainRename:
             if await self._remove_stale_targets(plan):
                 plan = await _load_plan(client, plan.old, plan.new)
             renames = await self._create_new_names(plan)
-            await run_concurrently(
+            failures = await run_concurrently(
                 (partial(self._rename_account, each) for each in renames), self._concurrent_copies
             )
+            if failure := next(filter(None, failures), None):
+                raise failure
             await _for_each(plan.aliases, partial(self._move_alias, plan))
             plan = await _load_plan(client, plan.old, plan.new)
             plan.check()
@@ -282,11 +284,16 @@ class _DomainRename:
         elif new is None or not plan.points_back(new):
             await self._client.set_alias(f"@{plan.old}", [f"@{plan.new}"])
 
-    async def _rename_account(self, rename: AccountRename) -> None:
-        messages = await rename.run()
+    async def _rename_account(self, rename: AccountRename) -> errors.DataLossError | None:
+        """Rename an account. The error of a lost body is returned, so that the others continue."""
+        try:
+            messages = await rename.run()
+        except errors.DataLossError as error:
+            return error
         self._messages += messages
         self._stalled_runs = 0
         self._result.notes.extend(f"{rename.new}: {each}" for each in rename.notes)
+        return None
 
     async def _copy_alias(self, plan: DomainPlan, alias: DirectoryEntry) -> DirectoryEntry | None:
         """Copy an alias to its new name. Return what was copied, or None if it has moved."""

@@ -206,12 +206,16 @@ class CrossAccountTransfer:
         for uid, message in step.items():
             content = MessageContent(mail, account, message, stored=bodies.pop(message.id, None))
             start, digest = len(spool), hashlib.sha256()
-            with suppress(errors.MessageNotFoundError):
+            try:
                 async for chunk in content.iter_stored_chunks(0, message.size_bytes):
                     digest.update(chunk)
                     await spool.write(chunk)
-                spooled = SpooledMessage([spool.get_extent_from(start)])
-                originals.append(_Original(uid, message, spooled, digest.hexdigest()))
+            except errors.MessageNotFoundError:
+                continue
+            except errors.DataLossError as error:
+                raise NoError(f"The message with UID {uid} cannot be read", "CORRUPTION") from error
+            spooled = SpooledMessage([spool.get_extent_from(start)])
+            originals.append(_Original(uid, message, spooled, digest.hexdigest()))
         if skipped := step.keys() - {each.uid for each in originals}:
             # A message also looks expunged after a revocation. A read by UID then raises an error.
             remaining = self._source.select(*uids.to_flat(uids.from_numbers(skipped)))

@@ -5,12 +5,14 @@ from __future__ import annotations
 import itertools
 from collections import Counter
 from contextlib import suppress
+from unittest.mock import AsyncMock
 
 import pytest
 
 from mailraft.accounts.addresses import rename_guard
 from mailraft.accounts.addresses.directory import FORWARD_ATTRIBUTE
 from mailraft.accounts.addresses.resolver import AddressResolver
+from mailraft.accounts.copy.live_source import LiveSource
 from mailraft.accounts.renaming import domains, intents
 from mailraft.accounts.renaming.domains import abandon_domain_rename, rename_domain
 from mailraft.accounts.renaming.intents import RenameConflictError, Stage, list_unfinished
@@ -239,3 +241,27 @@ async def test_the_number_of_listings_does_not_depend_on_the_accounts(site):
 
         await run_intercepted(rename_domain(site.client, domain, f"new.{domain}"), count)
     assert listings["a.test"] == listings["b.test"] > 0
+
+
+@pytest.mark.slow
+async def test_a_lost_body_is_named_and_stops_only_its_account(site, monkeypatch):
+    """The other accounts move, and the rename can be finished once the body is repaired."""
+    monkeypatch.setattr(domains, "CONCURRENT_NAMES_MAX", 1)
+    monkeypatch.setattr(LiveSource, "read_small_bodies", AsyncMock(return_value={}))
+    for user in ("ann", "bob"):
+        await site.add(f"{user}@{OLD}", f"{user}@{NEW}", 1)
+    damaged = []
+
+    async def lose_first_body(request):
+        if type(request).__name__ == "GetBlobRequest" and not damaged:
+            damaged.append(request)
+            raise errors.BlobCorruptError
+
+    with pytest.raises(errors.BlobCorruptError) as caught:
+        await run_intercepted(rename_domain(site.client, OLD, NEW), lose_first_body)
+    [lost] = damaged
+    assert f"message {lost.message_id} of {lost.account_id}" in caught.value.message
+    names = [each.account_id async for each in site.client.list_accounts()]
+    assert [each for each in names if each.endswith(OLD)] == [lost.account_id]
+    await rename_domain(site.client, OLD, NEW)
+    await site.verify()
