@@ -36,6 +36,7 @@ from mailraft.internal.v1 import (
     recovery_service_pb2_grpc,
     repair_pb2_grpc,
     search_index_service_pb2_grpc,
+    share_pointer_service_pb2_grpc,
 )
 from mailraft.node import services
 from mailraft.node.admin.backup import BackupService
@@ -133,9 +134,12 @@ from mailraft.node.services.base import BoundService, HandlerWrapper
 from mailraft.node.services.full_suppression_lists import FullSuppressionLists
 from mailraft.node.services.names.pointers import NamePointers
 from mailraft.node.services.names.service import NamePointerService
+from mailraft.node.services.names.shard_calls import PointerClient
 from mailraft.node.services.reading import pages
 from mailraft.node.services.reading.local_summary import summarize_blob
 from mailraft.node.services.reparse import Reparser
+from mailraft.node.services.rights.pointer_service import SharePointerService
+from mailraft.node.services.rights.pointers import SharePointerWriter
 from mailraft.v1 import cluster_pb2, error_pb2
 from mailraft.wire import bodies, election_timeout, errors, expiry, feature_levels
 from mailraft.wire.channels import ChannelCache
@@ -347,6 +351,17 @@ class NodeServer:
     def name_pointers(self) -> NamePointers:
         """The pointers that find the names of accounts and aliases in any spelling."""
         return NamePointers(self, self.cluster, self._channels, Throttle(self.budget))
+
+    @cached_property
+    def share_pointers(self) -> SharePointerWriter:
+        """The writer of the pointers through which grantees find their shares."""
+        return SharePointerWriter(
+            self,
+            PointerClient(self, self._channels),
+            self._new_worklist(is_mail_leader),
+            Throttle(self.budget),
+            lambda: self.name_pointers.current_round,
+        )
 
     @cached_property
     def archive_holds(self) -> ArchiveHolds:
@@ -818,6 +833,9 @@ class NodeServer:
         )
         name_pointer_service_pb2_grpc.add_NamePointerServiceServicer_to_server(
             NamePointerService(self), server
+        )
+        share_pointer_service_pb2_grpc.add_SharePointerServiceServicer_to_server(
+            SharePointerService(self), server
         )
         return peers
 

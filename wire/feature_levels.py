@@ -175,6 +175,8 @@ LOGIN_REVOCATION = 8
 RESERVED_ATTRIBUTES = 8
 # The feed follows the submissions of an account across its renames.
 RENAME_HISTORY = 8
+# Nodes store the pointer through which a grantee finds a share.
+SHARE_POINTERS = 8
 # This table maps each feature level to the release that introduced it.
 VERSIONS = MappingProxyType(
     {1: "0.2.0", 2: "0.3.0", 3: "0.4.0", 4: "0.5.0", 5: "0.6.0", 6: "0.7.0", 7: "0.8.0", 8: "0.9.0"}
@@ -372,6 +374,7 @@ GATED: Mapping[str, int] = MappingProxyType(
         "mailraft.internal.v1.NamePointerService.WritePointers": NAME_POINTERS,
         "mailraft.internal.v1.NamePointerService.ScanNames": NAME_POINTERS,
         "mailraft.internal.v1.NamePointerService.ReadDomain": DOMAINS,
+        "mailraft.internal.v1.SharePointerService.WriteSharePointer": SHARE_POINTERS,
         "mailraft.internal.v1.DeleteMailbox.keep_tombstone": MAILBOX_TOMBSTONES,
         "mailraft.internal.v1.MailboxTombstone": MAILBOX_TOMBSTONES,
         "mailraft.internal.v1.ChoreKind.CHORE_KIND_PURGE_MAILBOX": MAILBOX_TOMBSTONES,

@@ -17,16 +17,18 @@ from mailraft.accounts.addresses.directory import DirectoryEntry
 from mailraft.accounts.addresses.resolver import AddressResolver
 from mailraft.accounts.shares import names
 from mailraft.accounts.shares.pointers import CONCURRENT_ACCOUNTS_MAX
-from mailraft.accounts.shares.received import LISTED_OWNERS_MAX, SharedAccount, ShareFinder
+from mailraft.accounts.shares.received import SharedAccount, ShareFinder
 from mailraft.accounts.submissions.senders import FALLBACK_DOMAIN
 from mailraft.client import AsyncClient, Consistency, errors
 from mailraft.client.paths import SEPARATOR
 from mailraft.common.concurrency import run_concurrently
 from mailraft.v1.common_pb2 import Principal
 from mailraft.v1.identity_pb2 import ReceivedShare, User
+from mailraft.wire import share_pointers
 from mailraft.wire.addresses import MailAddress, ascii_domain, fold
 from mailraft.wire.name_search import SUBSTITUTE_DOMAIN, get_domain, is_hidden
 from mailraft.wire.server.account_scope import AccountScope
+from mailraft.wire.share_pointers import LISTED_OWNERS_MAX
 
 STEP_TIMEOUT_S = 3.0
 SHARES_MAX_BYTES: Final = 2 * 1024 * 1024
@@ -87,9 +89,9 @@ class ProfileReader:
             user.incomplete = True
             owners = await shares.list_owners()
         principal = await shares.get_principal()  # This reuses the listing's record of groups.
-        owners = [each for each in owners if each.owner_id in self._scope]
-        if len(owners) > LISTED_OWNERS_MAX:
+        if len(owners) > LISTED_OWNERS_MAX or len(shares.groups) > share_pointers.GROUPS_MAX:
             user.incomplete = True
+        owners = [each for each in owners if each.owner_id in self._scope]
         user.principal.CopyFrom(self._restrict_groups(principal, owners))
         await self._run([partial(self._add_share, each) for each in owners[:LISTED_OWNERS_MAX]])
         user.shares.sort(key=lambda each: each.account_id)

@@ -10,15 +10,20 @@ from typing import Final
 
 from mailraft.v1 import account_pb2, common_pb2
 from mailraft.v1.common_pb2 import Grantee
-from mailraft.wire import name_search, reserved_attributes
-from mailraft.wire.addresses import display_name, list_domain_spellings
+from mailraft.wire import name_search, reserved_attributes, share_pointers
+from mailraft.wire.addresses import list_domain_spellings
 
-ANYONE: Final = "anyone"
 GROUP_ACCOUNT_PREFIX: Final = name_search.GROUP_ACCOUNT_PREFIX
 # IMAP marks a group as Dovecot does. Commands use a word, because a shell expands a dollar sign.
 IMAP_GROUP_PREFIX, COMMAND_GROUP_PREFIX = "$", "group:"
 TEAM_ATTRIBUTE: Final = name_search.TEAM_ATTRIBUTE
 EXTERNAL_GROUP_ATTRIBUTE: Final = reserved_attributes.EXTERNAL_GROUP
+
+# These are defined in `wire`, because nodes also write pointers.
+ANYONE: Final = share_pointers.ANYONE
+get_anyone_account = share_pointers.get_anyone_account
+get_holder_id = share_pointers.get_holder_id
+list_holder_ids = share_pointers.list_holder_ids
 
 GranteeKey = tuple[int, str, str]
 
@@ -31,13 +36,6 @@ def is_group_account(account_id: str) -> bool:
 def is_anyone_account(account_id: str) -> bool:
     """Return whether an account holds the pointers of `anyone` for a domain."""
     return account_id.partition("@")[0] == GROUP_ACCOUNT_PREFIX + ANYONE
-
-
-def get_anyone_account(account_id: str) -> str:
-    """Return the account that holds the pointers of `anyone` in the domain of an account."""
-    _, at, domain = account_id.rpartition("@")
-    # Stored pointers depend on this, so each spelling of an international domain has an account.
-    return GROUP_ACCOUNT_PREFIX + ANYONE + (f"@{domain.encode().lower().decode()}" if at else "")
 
 
 def list_anyone_accounts(account_id: str) -> list[str]:
@@ -63,24 +61,6 @@ def to_grantee(account: account_pb2.Account) -> Grantee:
 def get_grantee_key(grantee: Grantee) -> GranteeKey:
     """Return a hashable value that identifies a grantee."""
     return grantee.kind, grantee.name, grantee.incarnation
-
-
-def get_holder_id(grantee: Grantee, owner_id: str = "") -> str:
-    """Return the account that holds a grantee's pointers. For `anyone`, it depends on the owner."""
-    if grantee.kind == common_pb2.GRANTEE_KIND_ANYONE:
-        return get_anyone_account(owner_id)
-    is_group = grantee.kind == common_pb2.GRANTEE_KIND_GROUP
-    return GROUP_ACCOUNT_PREFIX * is_group + grantee.name
-
-
-def list_holder_ids(grantee: Grantee, owner_id: str) -> list[str]:
-    """Return all accounts that need a grantee's pointer to an owner."""
-    holder_id = get_holder_id(grantee, owner_id)
-    if grantee.kind != common_pb2.GRANTEE_KIND_ANYONE:
-        return [holder_id]
-    encoded = next(filter(str.isascii, list_domain_spellings(holder_id)), holder_id)
-    # Other users look only under the A-labels and the U-labels, and not under `Ärzte.example`.
-    return [holder_id] if holder_id in (encoded, display_name(encoded)) else [holder_id, encoded]
 
 
 def format_identifier(grantee: Grantee, group_prefix: str = COMMAND_GROUP_PREFIX) -> str:

@@ -1,7 +1,8 @@
 """Writes and removes the pointers through which a grantee finds the accounts that share with it.
 
 A pointer is written before its grant, so that a crash leaves at most a useless pointer. For the
-same reason, a pointer without a grant is removed only when it is a day old.
+same reason, a pointer without a grant is removed only when it is a day old. Nodes add the pointers
+of the grants that other clients make (node/services/rights/pointers.py).
 """
 
 from __future__ import annotations

@@ -28,6 +28,7 @@ from mailraft.common.concurrency import run_concurrently
 from mailraft.v1.common_pb2 import Principal
 from mailraft.wire import tokens
 from mailraft.wire.caches import BudgetedTtlCache
+from mailraft.wire.share_pointers import LISTED_OWNERS_MAX
 
 # For this long, a listing may miss the first share that a domain gives to `anyone`.
 NO_PUBLIC_SHARES_TTL_S = 5.0
@@ -37,7 +38,6 @@ GROUP_DEADLINE_S = 2.0
 # again and again. After one full wait, listings use a short deadline for some time.
 OUTAGE_DEADLINE_S: Final = 0.1
 OUTAGE_TTL_S: Final = 60.0
-LISTED_OWNERS_MAX: Final = 1_000
 # This limits the names and the unsubscribed names of a view, which every listing reads.
 NAMES_MAX_BYTES: Final = 64 * 1024
 _DOMAINS_CACHED_MAX: Final = 10_000

@@ -10,16 +10,18 @@ from __future__ import annotations
 import json
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple, Self, Unpack
-from urllib.parse import quote, unquote
+from urllib.parse import unquote
 
 from mailraft.client import AsyncClient, Consistency, PutDocument
 from mailraft.client.options import ReadArgs
 from mailraft.v1.document_pb2 import Document
-from mailraft.wire import limits, tokens
-from mailraft.wire.documents import SHARE_POINTERS
+from mailraft.wire import limits, share_pointers, tokens
 
-PREFIX: Final = SHARE_POINTERS.prefix
-VIEW_PREFIX: Final = f"{PREFIX}views/"
+# These are defined in `wire`, because nodes also write pointers.
+PREFIX: Final = share_pointers.PREFIX
+VIEW_PREFIX: Final = share_pointers.VIEW_PREFIX
+locate_pointer = share_pointers.locate_pointer
+locate_view = share_pointers.locate_view
 
 
 class SharePointer(NamedTuple):
@@ -77,16 +79,6 @@ class ShareRecords:
 
     pointers: dict[str, SharePointer] = field(default_factory=dict)
     views: dict[str, ShareView] = field(default_factory=dict)
-
-
-def locate_pointer(owner_id: str) -> str:
-    """Return the name of the document that points to an owner."""
-    return PREFIX + quote(owner_id, safe="@$:")
-
-
-def locate_view(owner_id: str) -> str:
-    """Return the name of the document that holds a user's view of an owner."""
-    return VIEW_PREFIX + quote(owner_id, safe="@$:")
 
 
 async def read_records(

@@ -111,6 +111,7 @@ class ClusterMember:
         node.start_task(controller.declare_task())
         node.start_task(node.shard_clocks.declare_task())
         node.start_task(node.name_pointers.declare_task())
+        node.start_task(node.share_pointers.declare_task())
         guard = SecondClusterGuard(
             self._options.data_dir, maps, follower, node.unknown_callers, node.list_sole_groups
         )

@@ -1,9 +1,9 @@
-"""Sends the calls of NamePointerService to the node that can serve them for a shard."""
+"""Sends the calls for name pointers and share pointers to a node that serves their shard."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Mapping
 from typing import Any, Final, TypeVar
 
 import grpc
@@ -11,6 +11,7 @@ import grpc
 from mailraft.internal.v1 import command_pb2
 from mailraft.internal.v1 import name_pointer_service_pb2 as pb
 from mailraft.internal.v1.name_pointer_service_pb2_grpc import NamePointerServiceStub
+from mailraft.internal.v1.share_pointer_service_pb2_grpc import SharePointerServiceStub
 from mailraft.node.common.interfaces import GroupId, Peer, get_node_number
 from mailraft.node.services.base import NodeBackend, find_replica
 from mailraft.node.services.names.service import ATTEMPT_TIMEOUT_S, NamePointerService
@@ -22,6 +23,13 @@ from mailraft.wire.slots import compute_slot
 T = TypeVar("T")
 
 RETRY_PAUSE_S: Final = 0.1
+# This table has the stub of each method, and its purpose for error messages.
+_METHODS: Final[Mapping[str, tuple[Callable[[Any], object], str]]] = {
+    "WritePointers": (NamePointerServiceStub, "store name pointers"),
+    "ScanNames": (NamePointerServiceStub, "store name pointers"),
+    "ReadDomain": (NamePointerServiceStub, "read domains"),
+    "WriteSharePointer": (SharePointerServiceStub, "store share pointers"),
+}
 
 
 class PointerClient:
@@ -41,7 +49,7 @@ class PointerClient:
         request = pb.WritePointersRequest(
             cluster_id=self._node.cluster.cluster_id, shard=shard, update=update
         )
-        await self._call("WritePointers", self._local.write, request, deadline_s)
+        await self.call("WritePointers", self._local.write, request, deadline_s)
 
     async def scan(
         self, shard: GroupId, end_slot: int, number: int, after: bytes, deadline_s: float
@@ -54,19 +62,21 @@ class PointerClient:
             after=after,
             end_slot=end_slot,
         )
-        return await self._call("ScanNames", self._local.scan, request, deadline_s)
+        return await self.call("ScanNames", self._local.scan, request, deadline_s)
 
     async def read_domain(self, domain: str, deadline_s: float) -> bytes:
         """Return the content of a domain's document, which is empty if there is none."""
         cluster = self._node.cluster
         shard = cluster.shard_of_slot(compute_slot(WEB_ACCOUNT))
         request = pb.ReadDomainRequest(cluster_id=cluster.cluster_id, shard=shard, domain=domain)
-        response = await self._call("ReadDomain", self._local.read_domain, request, deadline_s)
+        response = await self.call("ReadDomain", self._local.read_domain, request, deadline_s)
         return response.content
 
-    async def _call(
+    async def call(
         self, method: str, local: Callable[[Any], Awaitable[T]], request: Any, deadline_s: float
     ) -> T:
+        """Send a request to its shard. `local` serves it if this node is one of the voters."""
+        _, action = _METHODS[method]
         cause = "no node has responded"
         try:
             async with asyncio.timeout(deadline_s - self._node.now_s()):
@@ -86,14 +96,14 @@ class PointerClient:
                             return response
                     await asyncio.sleep(RETRY_PAUSE_S)
         except TimeoutError:
-            action = "read domains" if method == "ReadDomain" else "store name pointers"
             # The original error would make a router apply this shard's leader hint to another.
             raise errors.NoLeaderError(
                 f"shard {request.shard} cannot {action} at present: {cause}"
             ) from None
 
     async def _send(self, peer: Peer, method: str, request: Any) -> Any:
-        stub = NamePointerServiceStub(self._channels.get(peer.address))
+        stub_class, _ = _METHODS[method]
+        stub = stub_class(self._channels.get(peer.address))
         try:
             return await getattr(stub, method)(request, timeout=ATTEMPT_TIMEOUT_S)
         except grpc.aio.AioRpcError as error:

@@ -14,13 +14,20 @@ from mailraft.node.mailstore.rights.delegate import WHOLE_ACCOUNT, get_granted
 from mailraft.node.services import read_levels, validate
 from mailraft.node.services.base import HandlerCall
 from mailraft.node.services.rights import grantees
+from mailraft.node.services.rights.pointers import find_pointer_writer
 from mailraft.node.services.writing import mutations
 from mailraft.v1 import common_pb2
 from mailraft.v1 import rights_pb2 as pb
-from mailraft.wire import feature_levels, limits, rights, tokens
+from mailraft.wire import errors, feature_levels, limits, rights, tokens
 
 # A page ends after this many candidates even if it is empty.
 SCANNED_GRANTS_MAX = 2_000
+_REJECTIONS = (
+    errors.NotLeaderError,
+    errors.NotFoundError,
+    errors.RightsMissingError,
+    errors.StateMismatchError,
+)
 
 
 async def SetRights(request: pb.SetRightsRequest, call: HandlerCall) -> pb.SetRightsResponse:
@@ -34,8 +41,28 @@ async def SetRights(request: pb.SetRightsRequest, call: HandlerCall) -> pb.SetRi
     for number, change in enumerate(request.changes):
         await call.step.yield_if_expired()
         action.changes.append(_parse_change(change, request.account_id, f"changes[{number}]"))
-    result = await mutations.commit_action(request, call, "set_rights", action)
+    result = await _commit_with_pointers(request, action, call)
     return pb.SetRightsResponse(state=result.state, served=result.served)
+
+
+async def _commit_with_pointers(
+    request: pb.SetRightsRequest, action: command_pb2.SetRights, call: HandlerCall
+) -> mutations.WriteResult:
+    """Commit changes of rights, and then record the shares in the accounts of their grantees."""
+    changes = zip(request.changes, action.changes, strict=True)
+    granted = [requested.grant.grantee for requested, parsed in changes if parsed.add]
+    replica = call.node.replica_for_account(request.account_id)
+    try:
+        result = await mutations.commit_action(request, call, "set_rights", action)
+        if granted and (writer := find_pointer_writer(call.node)):
+            await writer.write(replica, request.account_id, granted, call.deadline_s)
+    except _REJECTIONS:
+        raise
+    except BaseException:  # A call that has failed or was cancelled may still have granted rights.
+        if granted and (writer := find_pointer_writer(call.node)):
+            writer.postpone(replica, request.account_id)
+        raise
+    return result
 
 
 async def ListRights(request: pb.ListRightsRequest, call: HandlerCall) -> pb.ListRightsResponse:

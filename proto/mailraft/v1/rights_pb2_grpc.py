@@ -58,6 +58,9 @@ class RightsServiceServicer:
         """Changes rights atomically. A principal needs the right a. Watches report a change of the account
         and of each mailbox. Errors: MAILBOX_NOT_FOUND, RIGHTS_MISSING, FEATURE_NOT_ENABLED,
         LIMIT_REACHED (per account, 50,000 grants, and 1,000 grantees of single mailboxes).
+
+        From feature level 8, LogIn and the mail protocols list the share when the call returns. If the
+        grantee's shard does not accept writes, the call succeeds, and the share is listed afterwards.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -49,6 +49,9 @@ class RightsServiceStub:
     """Changes rights atomically. A principal needs the right a. Watches report a change of the account
     and of each mailbox. Errors: MAILBOX_NOT_FOUND, RIGHTS_MISSING, FEATURE_NOT_ENABLED,
     LIMIT_REACHED (per account, 50,000 grants, and 1,000 grantees of single mailboxes).
+
+    From feature level 8, LogIn and the mail protocols list the share when the call returns. If the
+    grantee's shard does not accept writes, the call succeeds, and the share is listed afterwards.
     """
     ListRights: _grpc.UnaryUnaryMultiCallable[_rights_pb2.ListRightsRequest, _rights_pb2.ListRightsResponse]
     """Lists grants, in no particular order. A principal needs the right a. Errors: MAILBOX_NOT_FOUND,
@@ -64,6 +67,9 @@ class RightsServiceAsyncStub(RightsServiceStub):
     """Changes rights atomically. A principal needs the right a. Watches report a change of the account
     and of each mailbox. Errors: MAILBOX_NOT_FOUND, RIGHTS_MISSING, FEATURE_NOT_ENABLED,
     LIMIT_REACHED (per account, 50,000 grants, and 1,000 grantees of single mailboxes).
+
+    From feature level 8, LogIn and the mail protocols list the share when the call returns. If the
+    grantee's shard does not accept writes, the call succeeds, and the share is listed afterwards.
     """
     ListRights: _aio.UnaryUnaryMultiCallable[_rights_pb2.ListRightsRequest, _rights_pb2.ListRightsResponse]  # type: ignore[assignment]
     """Lists grants, in no particular order. A principal needs the right a. Errors: MAILBOX_NOT_FOUND,
@@ -82,6 +88,9 @@ class RightsServiceServicer(metaclass=_abc_1.ABCMeta):
         """Changes rights atomically. A principal needs the right a. Watches report a change of the account
         and of each mailbox. Errors: MAILBOX_NOT_FOUND, RIGHTS_MISSING, FEATURE_NOT_ENABLED,
         LIMIT_REACHED (per account, 50,000 grants, and 1,000 grantees of single mailboxes).
+
+        From feature level 8, LogIn and the mail protocols list the share when the call returns. If the
+        grantee's shard does not accept writes, the call succeeds, and the share is listed afterwards.
         """
 
     @_abc_1.abstractmethod
