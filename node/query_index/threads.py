@@ -62,9 +62,11 @@ class ThreadTotals:
     unread: int = 0
     matching: int = 0
     matching_unread: int = 0
+    drafts: int = 0
     is_flagged: bool = False
     has_attachment: bool = False
     newest: int = 0
+    newest_is_draft: bool = False
     senders: int = 0
     # The newest message of each of the most recent senders.
     sender_messages: list[int] = field(default_factory=list)
@@ -102,6 +104,8 @@ def summarize(
         table["thread"][rows], return_index=True, return_inverse=True
     )
     totals = [ThreadTotals(newest=each) for each in table["number"][rows[newest]].tolist()]
+    for each, number in zip(totals, table["label"][rows[newest]].tolist(), strict=True):
+        each.newest_is_draft = "$draft" in table.labels[number].keywords
     combined = (groups << 32 | table["label"][rows]) << 1 | matches[rows]
     combined, counts = np.unique(combined, return_counts=True)
     for key, count in zip(combined.tolist(), counts.tolist(), strict=True):
@@ -110,6 +114,7 @@ def summarize(
         each.unread += count * label.is_unread
         each.matching += count * is_match
         each.matching_unread += count * is_match * label.is_unread
+        each.drafts += count * ("$draft" in label.keywords)
         each.is_flagged |= "$flagged" in label.keywords
         each.has_attachment |= label.has_attachment
     senders = table["sender"][rows]

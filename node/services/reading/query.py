@@ -306,6 +306,8 @@ def _fill_summary(
     summary.matching_messages = totals.matching
     summary.matching_unread_messages = totals.matching_unread
     summary.flagged, summary.has_attachment = totals.is_flagged, totals.has_attachment
+    summary.draft_messages = totals.drafts
+    summary.newest_is_draft = totals.newest_is_draft
     summary.total_participants = totals.senders
     newest = records[totals.newest]
     summary.newest_message_id = tokens.format_message_id(newest.message)

@@ -1097,8 +1097,8 @@ class MoveMessagesRequest(_message.Message):
     account_id: _builtins.str
     request_id: _builtins.bytes
     source_mailbox_id: _builtins.str
-    """For a selection by ID: the mailbox from which the messages are removed. For a selection by UID,
-    it must be empty or name the mailbox of the UIDs.
+    """Required for a selection by ID: the mailbox from which the messages are removed. For a
+    selection by UID, it must be empty or name the mailbox of the UIDs.
 
     For a selection by thread: moves the thread's messages in this mailbox, regardless of `trash`.
     If empty, the thread leaves all its mailboxes except those with the roles SENT, DRAFTS,

@@ -257,6 +257,8 @@ class ThreadSummary(_message.Message):
     PREVIEW_FIELD_NUMBER: _builtins.int
     FLAGGED_FIELD_NUMBER: _builtins.int
     HAS_ATTACHMENT_FIELD_NUMBER: _builtins.int
+    DRAFT_MESSAGES_FIELD_NUMBER: _builtins.int
+    NEWEST_IS_DRAFT_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     total_messages: _builtins.int
     """The number of all messages, and of those with neither $seen nor $draft (RFC 8621 section 2)."""
@@ -272,6 +274,11 @@ class ThreadSummary(_message.Message):
     flagged: _builtins.bool
     """Whether any message has $flagged, and whether any has an attachment."""
     has_attachment: _builtins.bool
+    draft_messages: _builtins.int
+    """The number of messages with $draft, and whether `preview` belongs to one of them. Nodes before
+    0.9.0 set neither.
+    """
+    newest_is_draft: _builtins.bool
     @_builtins.property
     def participants(self) -> _containers.RepeatedCompositeFieldContainer[_message_pb2.Address]:
         """The 10 most recent senders, newest first, and the number of all senders. A sender is the first
@@ -293,10 +300,12 @@ class ThreadSummary(_message.Message):
         preview: _builtins.str = ...,
         flagged: _builtins.bool = ...,
         has_attachment: _builtins.bool = ...,
+        draft_messages: _builtins.int = ...,
+        newest_is_draft: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["flagged", b"flagged", "has_attachment", b"has_attachment", "id", b"id", "matching_messages", b"matching_messages", "matching_unread_messages", b"matching_unread_messages", "newest_message_id", b"newest_message_id", "newest_time_ms", b"newest_time_ms", "participants", b"participants", "preview", b"preview", "total_messages", b"total_messages", "total_participants", b"total_participants", "unread_messages", b"unread_messages"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["draft_messages", b"draft_messages", "flagged", b"flagged", "has_attachment", b"has_attachment", "id", b"id", "matching_messages", b"matching_messages", "matching_unread_messages", b"matching_unread_messages", "newest_is_draft", b"newest_is_draft", "newest_message_id", b"newest_message_id", "newest_time_ms", b"newest_time_ms", "participants", b"participants", "preview", b"preview", "total_messages", b"total_messages", "total_participants", b"total_participants", "unread_messages", b"unread_messages"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -151,6 +151,8 @@ class AccountModel:
             newest_message_id=members[0].id,
             newest_time_ms=members[0].internal_time_ms,
             preview=members[0].derived.preview,
+            draft_messages=sum("$draft" in each.keywords for each in members),
+            newest_is_draft="$draft" in members[0].keywords,
             flagged=any("$flagged" in each.keywords for each in members),
             has_attachment=any(each.derived.has_attachment for each in members),
         )
