@@ -245,13 +245,16 @@ class Submitter:
             date_ms = now_ms()
         time_ms = send_at_ms or date_ms
         authorship = await find_authorship(access, self._resolver, request, time_ms, scope)
+        replaced = None
         if request.replace_draft_id:
-            await read_draft(access, request.replace_draft_id, "replace_draft_id")
+            replaced = await read_draft(access, request.replace_draft_id, "replace_draft_id")
         if request.draft_id:
             draft = await read_draft(access, request.draft_id, "draft_id")
             request = await restore_envelope(access, draft, request)
         if request.HasField("fields"):
-            raw = await compose(access.mail, access.account_id, request.fields, authorship)
+            raw = await compose(
+                access.mail, access.account_id, request.fields, authorship, replaced=replaced
+            )
         elif request.HasField("raw"):
             raw = request.raw
         else:

@@ -24,6 +24,7 @@ from mailraft.mime.compose.header import ComposeError, NamedAddress
 from mailraft.mime.compose.structured import format_custom_field
 from mailraft.mime.compose.submitted import parse_address_list
 from mailraft.v1.compose_pb2 import EmailAddress, HeaderField, MessageFields
+from mailraft.v1.message_pb2 import Message
 from mailraft.wire import errors
 from mailraft.wire.addresses import MailAddress, ascii_domain, fold
 
@@ -32,6 +33,7 @@ ADDRESS_MAX_BYTES: Final = 254
 HEADERS_MAX: Final = 100
 _VALUE_MAX_CHARS: Final = 8_000
 _ADDRESS_FIELDS: Final = {"reply_to": "Reply-To", "to": "To", "cc": "Cc", "bcc": "Bcc"}
+_THREAD_FIELDS: Final = ("in-reply-to", "references")
 _FIELD_NAME = re.compile(r"[!-9;-~]{1,76}")
 _RESERVED_NAME = re.compile(
     r"from|sender|to|cc|bcc|reply-to|subject|date|message-id|mime-version|return-path|received"
@@ -59,6 +61,12 @@ def reads_stored_mail(fields: MessageFields) -> bool:
     return fields.HasField("original") or not sources.isdisjoint(("part", "blob_id"))
 
 
+def chooses_thread(fields: MessageFields) -> bool:
+    """Return whether the fields name an original, or set In-Reply-To or References themselves."""
+    names = {each.name.lower() for each in fields.headers}
+    return fields.HasField("original") or not names.isdisjoint(_THREAD_FIELDS)
+
+
 def make_message_id(account_id: str, request_id: bytes, address: str) -> str:
     """Return a Message-ID in angle brackets, which reveals neither the account nor the request."""
     digest = hashlib.sha256(request_id + account_id.encode()).hexdigest()
@@ -67,14 +75,23 @@ def make_message_id(account_id: str, request_id: bytes, address: str) -> str:
 
 
 async def compose(
-    mail: AsyncClient, account_id: str, fields: MessageFields, authorship: Authorship
+    mail: AsyncClient,
+    account_id: str,
+    fields: MessageFields,
+    authorship: Authorship,
+    *,
+    replaced: Message | None = None,
+    is_draft: bool = False,
 ) -> bytes:
     """Return a message with its Bcc field, reading what the fields refer to through `mail`.
 
+    The message stays in the thread of the draft `replaced`, unless its fields choose a thread.
     Raises BadFieldError, MessageTooLargeError, or the error of a read.
     """
     try:
-        return await _compose(mail, account_id, fields, authorship)
+        return await _compose(
+            mail, account_id, fields, authorship, replaced=replaced, is_draft=is_draft
+        )
     except ComposeError as error:
         raise errors.BadFieldError(fields={f"fields.{error.field}": error.problem}) from None
     except errors.MessageNotFoundError:
@@ -88,7 +105,13 @@ async def compose(
 
 
 async def _compose(
-    mail: AsyncClient, account_id: str, fields: MessageFields, authorship: Authorship
+    mail: AsyncClient,
+    account_id: str,
+    fields: MessageFields,
+    authorship: Authorship,
+    *,
+    replaced: Message | None,
+    is_draft: bool,
 ) -> bytes:
     _check_limits(fields)
     email = fields.from_address.email or authorship.address
@@ -100,12 +123,15 @@ async def _compose(
         author = author._replace(name=authorship.name)
     files = await load_attachments(mail, account_id, fields.attachments)
     is_small = is_small_request() and not files and not fields.HasField("original")
-    outline = await run_work(partial(_build_outline, fields, files), is_small=is_small)
+    build = partial(_build_outline, fields, files, is_draft=is_draft)
+    outline = await run_work(build, is_small=is_small)
     if fields.HasField("reply"):
         identity = authorship.identity.with_addresses(author.address, authorship.address)
         await originals.add_reply(mail, account_id, fields.reply, outline, identity)
     elif fields.HasField("forward"):
         await originals.add_forward(mail, account_id, fields.forward, outline)
+    elif replaced is not None and not chooses_thread(fields):
+        originals.keep_thread(outline, replaced.derived)
     message_id = make_message_id(account_id, authorship.request_id, author.address)
     first_fields = [
         header.format_field("Date", header.format_date(authorship.time_s)),
@@ -129,21 +155,34 @@ def _check_count(field: str, values: Sized, count_max: int) -> None:
         raise ComposeError(field, f"must have at most {count_max} entries")
 
 
-def _build_outline(fields: MessageFields, files: list[AttachedFile]) -> originals.MessageOutline:
+def _build_outline(
+    fields: MessageFields, files: list[AttachedFile], *, is_draft: bool
+) -> originals.MessageOutline:
     outline = originals.MessageOutline(fields.subject, fields.text, fields.html, files)
     check_size(len(outline.text) + len(outline.html))
     for name, text in (("text", outline.text), ("html", outline.html)):
         if "\0" in text:
             raise ComposeError(name, "must not contain NUL; send binary data as an attachment")
     for name, field_name in _ADDRESS_FIELDS.items():
+        # Sending a draft does not check its Reply-To field again.
+        parse = _parse_draft_recipient if is_draft and name != "reply_to" else _parse_address
         outline.addresses[field_name] = [
-            _parse_address(f"{name}[{index}]", each)
-            for index, each in enumerate(getattr(fields, name))
+            parse(f"{name}[{index}]", each) for index, each in enumerate(getattr(fields, name))
         ]
     for index, each in enumerate(fields.headers):
         _check_header(f"headers[{index}]", each, has_original=fields.HasField("original"))
         outline.other_fields.append(_format_header(f"headers[{index}]", each))
     return outline
+
+
+def _parse_draft_recipient(field: str, given: EmailAddress) -> NamedAddress:
+    """Keep an incomplete address as a name without an address, which stops the draft's sending."""
+    try:
+        return _parse_address(field, given)
+    except ComposeError:
+        text = f"{given.name} {given.email}".strip(" ")
+        header.check_line(field, text, NAME_MAX_CHARS + ADDRESS_MAX_BYTES)
+        return NamedAddress(text, "")
 
 
 def _parse_address(field: str, given: EmailAddress) -> NamedAddress:
@@ -168,7 +207,7 @@ def _check_header(field: str, given: HeaderField, *, has_original: bool) -> None
         problem = "must have 1 to 76 printable ASCII characters, without a colon or a space"
         raise ComposeError(f"{field}.name", problem)
     name = given.name.lower()
-    links_thread = has_original and name in ("in-reply-to", "references")
+    links_thread = has_original and name in _THREAD_FIELDS
     if links_thread or _RESERVED_NAME.fullmatch(name):
         problem = f"must not be {given.name}, which the server writes; send raw bytes to set it"
         raise ComposeError(f"{field}.name", problem)

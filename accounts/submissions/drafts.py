@@ -1,6 +1,7 @@
 """Composes and stores drafts.
 
-The bytes of a draft depend only on its request, so the shard recognizes a retry.
+The bytes of a draft depend only on its request and on stored mail, so the shard recognizes a retry.
+If that mail is gone, the draft of the first attempt is found by its Message-ID.
 """
 
 from __future__ import annotations
@@ -11,12 +12,12 @@ from typing import Final
 from mailraft.accounts.addresses.resolver import AddressResolver
 from mailraft.accounts.submissions.access import AccountAccess
 from mailraft.accounts.submissions.authorship import find_authorship
-from mailraft.accounts.submissions.composing import compose, make_message_id
+from mailraft.accounts.submissions.composing import chooses_thread, compose, make_message_id
 from mailraft.accounts.submissions.copies import find_copy
 from mailraft.accounts.submissions.history import check_request_time
 from mailraft.accounts.submissions.message_bytes import MessageBytes
 from mailraft.client import AsyncClient, Consistency, MailboxRole, MessageView, errors
-from mailraft.v1 import change_pb2, delivery_pb2
+from mailraft.v1 import change_pb2, common_pb2, delivery_pb2
 from mailraft.v1 import submission_pb2 as pb
 from mailraft.v1.message_pb2 import Message
 from mailraft.wire.request_ids import check_request_id
@@ -38,22 +39,26 @@ async def save_draft(
     options = await access.build_write_options(request.write_options)
     time_ms = int.from_bytes(request.request_id[:6])
     check_request_time(time_ms)
+    replaced = None
     if request.replace_draft_id:
         with suppress(errors.MessageNotFoundError):  # The append fails too, unless it is a retry.
-            await read_draft(access, request.replace_draft_id, "replace_draft_id")
+            replaced = await read_draft(access, request.replace_draft_id, "replace_draft_id")
     try:
         authorship = await find_authorship(access, resolver, request, time_ms, scope)
-        raw = await compose(access.mail, access.account_id, request.fields, authorship)
+        raw = await compose(
+            access.mail,
+            access.account_id,
+            request.fields,
+            authorship,
+            replaced=replaced,
+            is_draft=True,
+        )
     except errors.NotFoundError:
         # A retry cannot read the attachments of the draft that its first attempt has replaced.
-        prefix = make_message_id(access.account_id, request.request_id, "").partition("@")[0]
-        saved = await find_copy(access, MailboxRole.DRAFTS, time_ms, prefix)
+        saved = await _find_saved(access, request, time_ms)
         if saved is None:
             raise
-        served = access.describe_repetition(options)
-        return pb.SaveDraftResponse(
-            state=access.state, served=served, draft_id=saved.id, thread_id=saved.thread_id
-        )
+        return _describe_saved(access, options, saved)
     is_replacement = bool(request.replace_draft_id)
     message = MessageBytes(b"", memoryview(raw))
     item = await access.build_item(message, request.request_id, is_replacement=is_replacement)
@@ -67,12 +72,40 @@ async def save_draft(
         cause=change_pb2.CHANGE_CAUSE_DRAFT_SAVED,
         replace_message_id=request.replace_draft_id,
     )
-    response = await access.append(access.mail, append, MailboxRole.DRAFTS)
+    try:
+        response = await access.append(access.mail, append, MailboxRole.DRAFTS)
+    except errors.RequestIdReusedError:
+        if not is_replacement or replaced is not None or chooses_thread(request.fields):
+            raise
+        # The bytes of a retry lack the references of the draft that its first attempt has replaced.
+        saved = await _find_saved(access, request, time_ms)
+        if saved is None:
+            raise errors.MessageNotFoundError("the draft has been sent or replaced") from None
+        if not saved.derived.references and not saved.derived.envelope.in_reply_to:
+            raise
+        return _describe_saved(access, options, saved)
     return pb.SaveDraftResponse(
         state=response.state,
         served=response.served,
         draft_id=response.messages[0].message_id,
         thread_id=response.messages[0].thread_id,
+    )
+
+
+async def _find_saved(
+    access: AccountAccess, request: pb.SaveDraftRequest, time_ms: int
+) -> Message | None:
+    """Return the draft that an earlier attempt of a request has stored, if it still exists."""
+    prefix = make_message_id(access.account_id, request.request_id, "").partition("@")[0]
+    return await find_copy(access, MailboxRole.DRAFTS, time_ms, prefix)
+
+
+def _describe_saved(
+    access: AccountAccess, options: common_pb2.WriteOptions, saved: Message
+) -> pb.SaveDraftResponse:
+    served = access.describe_repetition(options)
+    return pb.SaveDraftResponse(
+        state=access.state, served=served, draft_id=saved.id, thread_id=saved.thread_id
     )
 
 

@@ -16,6 +16,7 @@ from mailraft.client import AsyncClient, MessageView
 from mailraft.mime.compose import header
 from mailraft.mime.compose.body import AttachedFile
 from mailraft.mime.compose.header import NamedAddress
+from mailraft.mime.compose.quotation import append_to_body, remove_end_tags, sanitize_html
 from mailraft.mime.compose.resources import HtmlReferences
 from mailraft.mime.compose.submitted import remove_bcc
 from mailraft.mime.fields import HEADER_MAX_BYTES
@@ -77,6 +78,16 @@ async def add_reply(
     _link_to_original(outline, original.derived, "Re:")
 
 
+def keep_thread(outline: MessageOutline, draft: Derived) -> None:
+    """Add the In-Reply-To and References fields of the draft that a message replaces."""
+    parents = [
+        f"<{each}>" for each in draft.envelope.in_reply_to if header.MESSAGE_ID.fullmatch(each)
+    ]
+    if parents:
+        outline.other_fields.append(header.format_field("In-Reply-To", " ".join(parents)))
+    outline.other_fields.append(header.format_references(draft.references))
+
+
 def _link_to_original(outline: MessageOutline, original: Derived, prefix: str) -> None:
     envelope = original.envelope
     ancestors = original.references or envelope.in_reply_to
@@ -102,13 +113,17 @@ def _add_quotation(outline: MessageOutline, shown: GetDisplayMessageResponse) ->
     attribution = f"{_describe_field(derived, 'from')} wrote:"
     if derived.envelope.date:
         attribution = f"On {derived.envelope.date}, {attribution}"
-    text = _join_text(shown.text_body)
     if outline.text or not outline.html:
+        text = _join_text(shown.text_body)
         lines = (f"> {line}".rstrip() for line in text.splitlines())
         outline.text = "\n".join([outline.text.rstrip("\n"), "", attribution, *lines])
     if outline.html:
-        outline.html += _escape_text(attribution)
-        outline.html += f'<blockquote type="cite">{_escape_text(text)}</blockquote>'
+        quoted = "\n".join(
+            sanitize_html(each.text) if each.media_type == "text/html" else _escape_text(each.text)
+            for each in shown.html_body
+        )
+        quotation = f'{_escape_text(attribution)}<blockquote type="cite">{quoted}</blockquote>'
+        outline.html = append_to_body(outline.html, quotation)
 
 
 async def add_forward(
@@ -153,12 +168,13 @@ def _add_forwarded_text(outline: MessageOutline, shown: GetDisplayMessageRespons
     introduction = "\n".join(lines)
     comment = outline.text or convert_to_lines(outline.html)
     if outline.html or any(each.media_type == "text/html" for each in shown.html_body):
-        pieces = [outline.html or _escape_text(comment), _escape_text(introduction)]
+        pieces = [_escape_text(introduction)]
         pieces += [
             each.text if each.media_type == "text/html" else _escape_text(each.text)
             for each in shown.html_body
         ]
-        outline.html = "<br>\n".join(pieces)
+        forwarded = "".join(f"<br>\n{remove_end_tags(each)}" for each in pieces)
+        outline.html = append_to_body(outline.html or _escape_text(comment), forwarded)
     outline.text = "\n\n".join([comment.rstrip("\n"), introduction, _join_text(shown.text_body)])
 
 

@@ -118,7 +118,9 @@ class EmailAddress(_message.Message):
     name: _builtins.str
     """At most 150 characters, such as "Jürgen Müller"."""
     email: _builtins.str
-    """One address, such as "anna@example.org". "Anna <anna@example.org>" also sets the name."""
+    """One address, such as "anna@example.org". "Anna <anna@example.org>" also sets the name.
+    SaveDraft stores a recipient that is not an address as a name with an empty address.
+    """
     def __init__(
         self,
         *,
@@ -247,7 +249,9 @@ class Reply(_message.Message):
     to_all: _builtins.bool
     """Adds the other recipients of the original to `cc`, except the account's own addresses."""
     quote: _builtins.bool
-    """Quotes the text of the original below the body."""
+    """Quotes the text of the original below the body. In `html`, the quotation keeps emphasis, lists,
+    tables and links, but no styles, images or scripts.
+    """
     def __init__(
         self,
         *,

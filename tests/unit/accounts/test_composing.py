@@ -18,6 +18,7 @@ from imap_gateway import run_single_node
 from mailraft.accounts.submissions.composing import Authorship, compose, reads_stored_mail
 from mailraft.accounts.submissions.reply_recipients import ReplyIdentity
 from mailraft.client import AsyncClient
+from mailraft.mime.compose.quotation import sanitize_html
 from mailraft.v1.compose_pb2 import MessageFields
 from mailraft.wire import errors, limits
 from mime_mail import make_file, make_multipart, make_part
@@ -267,3 +268,33 @@ async def test_stored_attachments(mail: AsyncClient) -> None:
     assert all(reads_stored_mail(MessageFields(attachments=[each])) for each in files)
     assert reads_stored_mail(MessageFields(forward={}))
     assert not reads_stored_mail(MessageFields(attachments=[{"data": b""}]))
+
+
+async def test_an_original_is_placed_within_the_body(mail: AsyncClient) -> None:
+    """A quotation and a forward keep the formatting, and precede the only end of the document."""
+    original = make_part("text/html", b"<html><body><b>Urgent</b></body></html>")
+    message_id = await store(mail, HEADER + original)
+    for kind, options in (("reply", {"quote": True}), ("forward", {})):
+        fields = {kind: {"message_id": message_id, **options}}
+        message = await build(mail, html="<html><body>Done.</BODY>\n</html>", **fields)
+        body, _, rest = read_text(message, "html").lower().partition("</body></html>")
+        assert "<b>urgent</b>" in body
+        assert not rest.strip()
+
+
+@pytest.mark.parametrize(
+    ("source", "expected"),
+    [
+        ("<ul><li>a<li><i>b</ul>", "<ul><li>a</li><li><i>b</i></li></ul>"),
+        ("<table><tbody><tr><td>a<td>b", "<table><tr><td>a</td><td>b</td></tr></table>"),
+        ('<a href="https://x.test/?a&b" onclick=f()>a', '<a href="https://x.test/?a&amp;b">a</a>'),
+        ('<a href="javascript:f()">&lt;b&gt;', "<a>&lt;b&gt;</a>"),
+        ("<style>p{}</style><p style=a><img src=b alt=c><script>d", "<p>c</p>"),
+        ("</blockquote>a<!--", "<br>a"),
+        ("<table><blockquote><table>", "<table><br><br></table>"),
+        ("<b>" * 100, "<b>" * 64 + "</b>" * 64),
+    ],
+)
+def test_a_quotation_keeps_only_structure_and_links(source: str, expected: str) -> None:
+    """The original can neither change the look of the reply nor end its quotation."""
+    assert sanitize_html(source).replace(" ", "") == expected.replace(" ", "")
