@@ -310,6 +310,7 @@ class NodeServer:
             abort=self._abort,
         )
         self._store.on_damage(repairs.on_file_damage)
+        repairs.files.start()
         self._file_repairer = repairs.files
         self.digest_exchange.announce_missing = repairs.bodies.announce
         self.digest_exchange.on_missing = repairs.on_missing_elsewhere
@@ -684,6 +685,8 @@ class NodeServer:
         # the reason for stopping.
         is_clean = False
         try:
+            if self._file_repairer is not None:
+                self._file_repairer.prepare_close()
             with suppress(*(DiskError,) if self.failed.done() else ()):
                 self._store.close()
             is_clean = not self.failed.done()

@@ -71,6 +71,7 @@ def build_registries() -> list[CollectorRegistry]:
     scrub: Any = SimpleNamespace(state=ScrubState(), running=False, overdue_s=0)
     repairs: Any = SimpleNamespace(
         counters=RepairCounters(),
+        files=SimpleNamespace(counts=SimpleNamespace(read=dict)),
         list_damage=list,
         list_waiting_groups=list,
         list_rebuilding_groups=list,

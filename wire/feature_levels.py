@@ -408,6 +408,8 @@ UNGATED: Mapping[str, str] = MappingProxyType(
         "mailraft.internal.v1.ReportResponse.damaged_replicas": "it only raises alarms",
         "mailraft.internal.v1.ReportRequest.known_replicas_version": "older nodes send all",
         "mailraft.internal.v1.ReportResponse.replicas_version": "older controllers ask for all",
+        "mailraft.internal.v1.ScrubResponse.disk_repairs": "it is only displayed",
+        "mailraft.internal.v1.ScrubResponse.unchecked_packs": "it is only displayed",
         "mailraft.internal.v1.ScrubResponse.damaged_replicas": "it is only displayed",
         "mailraft.internal.v1.ErasureRecord": "it is local, and older nodes ignore its key",
         "mailraft.internal.v1.ArchivePositionsRecord": "older nodes ignore its local key",

@@ -30,7 +30,9 @@ class NodeScrubResult:
     @property
     def done(self) -> bool:
         """Whether the node has read all its data and repaired all damage."""
-        return self.scrub is not None and self.is_checked and not self.has_local_damage
+        if self.scrub is None or self.scrub.unchecked_packs:
+            return False
+        return self.is_checked and not self.has_local_damage
 
     @property
     def replicas(self) -> list[ReplicaDamage]:

@@ -191,6 +191,13 @@ groups:
         annotations:
           summary: "the log of shard {{ $labels.shard }} has grown to {{ $value | humanize1024 }}B; at 8GiB, a replica needs another snapshot"
 
+      - alert: MailraftDiskNeedsRepairs
+        expr: sum by (instance) (increase(mailraft_disk_repairs_total[7d])) >= 10
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "the data disk of {{ $labels.instance }} has needed ten or more repairs within a week"
+
       - alert: MailraftScrubBehind
         expr: mailraft_scrub_overdue_seconds > 0
         for: 1h

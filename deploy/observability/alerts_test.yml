@@ -355,6 +355,19 @@ tests:
           - exp_labels: {shard: "1", severity: warning}
             exp_annotations: {summary: "shard 1 counts 40M request ids; writes are rejected at 50M"}
 
+  - name: one disk keeps needing repairs, and another needed them long ago
+    interval: 1m
+    input_series:
+      - {series: 'mailraft_disk_repairs_total{kind="body", instance="n1"}', values: "0x5 7x15"}
+      - {series: 'mailraft_disk_repairs_total{kind="table", instance="n1"}', values: "0x5 3x15"}
+      - {series: 'mailraft_disk_repairs_total{kind="body", instance="n2"}', values: "50x5 51x15"}
+    alert_rule_test:
+      - eval_time: 20m
+        alertname: MailraftDiskNeedsRepairs
+        exp_alerts:
+          - exp_labels: {instance: n1, severity: warning}
+            exp_annotations: {summary: "the data disk of n1 has needed ten or more repairs within a week"}
+
   - name: one web process is down, and one is not ready
     interval: 15s
     input_series:

@@ -304,9 +304,19 @@ class NodeCollector(Collector):
         )
         yield CounterMetricFamily(
             "mailraft_repairs_completed",
-            "Completed repairs.",
+            "Completed rebuilds of replicas.",
             repairs.counters.completed,
         )
+        repaired = CounterMetricFamily(
+            "mailraft_disk_repairs",
+            "Repairs of damaged, unreadable or deleted data since the data directory was created. "
+            "The kind is body, blob_file, table, wal, manifest, parity, index, other_file or "
+            "replica.",
+            labels=["kind"],
+        )
+        for kind, count in repairs.files.counts.read().items():
+            repaired.add_metric([kind.value], count)
+        yield repaired
         yield from self._collect_damage()
 
     def _collect_damage(self) -> Iterator[Metric]:

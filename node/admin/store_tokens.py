@@ -10,6 +10,7 @@ from pathlib import Path
 
 from mailraft.common import private_files
 from mailraft.internal.v1 import backup_service_pb2 as pb
+from mailraft.node.engine.files import sectors
 from mailraft.wire import errors
 
 FILE_NAME = "backup-tokens.json"
@@ -43,6 +44,8 @@ class StoreTokens:
         )
 
     def _load(self) -> dict[str, list[str]]:
+        if sectors.is_unreadable(self._path):
+            return {}
         try:
             return {name: list(each) for name, each in json.loads(self._path.read_bytes()).items()}
         except (FileNotFoundError, ValueError, TypeError, AttributeError):

@@ -524,6 +524,8 @@ class RocksBackend:
 
     def copy_to(self, path: Path) -> None:
         db = self._require_db()
+        # A checkpoint fails without a readable OPTIONS file. Setting an option writes a new one.
+        self.suspend_compactions(keys.META, is_suspended=keys.META in self._suspended)
         try:
             Checkpoint(db).create_checkpoint(str(path))
         except Exception as error:

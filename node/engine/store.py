@@ -88,6 +88,7 @@ class NodeStore:
         self._generations = Generations(backend)
         self.forks = Forks(backend, self._generations, self._state, self._write)
         self.eraser = StoreEraser(backend)
+        self.on_body_replaced: Callable[[], None] = lambda: None
         self._has_deleted_body = False
         self._failed: DiskError | None = None
         self._owner = StoreIdentity("", 0)
@@ -185,6 +186,10 @@ class NodeStore:
         if level <= self.feature_level:
             return
         self._owner = replace(self._owner, feature_level=level)
+        self.rewrite_identity()
+
+    def rewrite_identity(self) -> None:
+        """Write the record of the store's owner and feature level."""
         batch = self._backend.batch()
         batch.put(keys.META, keys.NODE, records.encode_identity(self._owner))
         self._write(batch)
@@ -363,6 +368,7 @@ class NodeStore:
         self.forks.mirror(batch, group).put(keys.BODY, key, stored)
         self._write(batch)
         self._has_deleted_body = True  # An earlier copy may remain in its file.
+        self.on_body_replaced()
 
     def discard_body(self, key: bytes) -> None:
         """Delete a corrupt body of any generation, so that scans and compactions can pass it."""

@@ -7,6 +7,7 @@ damaged file is simply deleted. All methods block on the disk.
 
 from __future__ import annotations
 
+import errno
 import hashlib
 import json
 import logging
@@ -24,6 +25,7 @@ import xxhash
 
 from mailraft.common import private_files
 from mailraft.node.common.interfaces import GroupId
+from mailraft.node.engine.files.repair_counts import RepairKind, count_repair
 from mailraft.node.query_index.account_index import TableProgress
 from mailraft.node.query_index.arrays import Column
 from mailraft.node.query_index.table import ROW, MessageLabel, QueryTable
@@ -36,6 +38,10 @@ log = logging.getLogger(__name__)
 FORMAT_VERSION = f"2 {unicodedata.unidata_version}"
 _HEADER_MAX_BYTES = 4_096
 _CHECKSUM_BYTES = 8
+
+
+class _OtherFormatError(ValueError):
+    """Another release or interpreter has written the file."""
 
 
 class TableHeader(NamedTuple):
@@ -85,6 +91,7 @@ class TableFiles:
             return None
         except (OSError, ValueError) as error:
             log.warning("cannot use %s, so it is built again: %s", path, error)
+            self._count_if_damage(error)
             with suppress(OSError):
                 path.unlink()
             return None
@@ -103,7 +110,9 @@ class TableFiles:
         for path in self._list_paths():
             try:
                 header = _read_header(path)
-            except (OSError, ValueError):
+            except (OSError, ValueError) as error:
+                if path.suffix == ".table":
+                    self._count_if_damage(error)
                 path.unlink(missing_ok=True)
                 continue
             if path == self._build_path(header.prefix):
@@ -140,6 +149,11 @@ class TableFiles:
         """Delete the files of all accounts except the given ones. Raises OSError."""
         for each in self._list_paths() - set(map(self._build_path, prefixes)):
             each.unlink(missing_ok=True)
+
+    def _count_if_damage(self, error: OSError | ValueError) -> None:
+        is_unreadable = isinstance(error, OSError) and error.errno == errno.EIO
+        if is_unreadable or not isinstance(error, OSError | _OtherFormatError):
+            count_repair(self._directory.parent, RepairKind.INDEX)
 
     def _list_paths(self) -> set[Path]:
         return set(self._directory.glob("*.table*"))
@@ -207,4 +221,4 @@ def _parse_header(line: bytes) -> TableHeader:
             progress = TableProgress(origin, modseq, change, end)
             return TableHeader(progress, shard, bytes.fromhex(name))
         case _:
-            raise ValueError("it has another format")
+            raise _OtherFormatError("it has another format")

@@ -8,6 +8,7 @@ that is affected, and bodies.py replaces it. The region is overwritten once the 
 from __future__ import annotations
 
 import asyncio
+import errno
 import logging
 from collections.abc import Iterator
 from functools import cached_property, partial
@@ -22,6 +23,8 @@ from mailraft.node.engine.file_layout import LAST_KEY
 from mailraft.node.engine.files import blob_repair, manifest
 from mailraft.node.engine.files.blob_repair import DamagedRegion
 from mailraft.node.engine.files.lost_files import LostFile
+from mailraft.node.engine.files.repair_counts import RepairKind, count_repair
+from mailraft.node.repair.deleted_files import DeletedFiles
 from mailraft.node.replica import disk_reads
 from mailraft.node.runtime.loop import Runtime
 
@@ -38,7 +41,10 @@ REPORTS_MAX = 1_000
 class BlobFileCleaner:
     """Cleans the blob files of one store."""
 
-    def __init__(self, database: Path, runtime: Runtime, throttle: Throttle) -> None:
+    def __init__(
+        self, database: Path, runtime: Runtime, throttle: Throttle, deleted: DeletedFiles
+    ) -> None:
+        self._deleted = deleted
         self._database = database
         self._runtime = runtime
         self._store = runtime.store
@@ -68,25 +74,36 @@ class BlobFileCleaner:
         path = self._database / name
         if name not in await run_in_thread(self._list_names):
             return LostFile(name), True
-        await run_in_thread(self._restore_frame, name)
+        try:
+            await run_in_thread(self._restore_frame, name)
+        except OSError as error:
+            # A bad sector can only be overwritten together with the records that share it.
+            if error.errno != errno.EIO:
+                raise
         remaining = []
+        has_filled = False
         for region in await run_in_thread(blob_repair.find_damaged_regions, path):
-            is_unused = await self._release(region)
             # A read that fails may succeed later, and the region may then be intact.
-            may_fill = is_unused and (region.is_readable or may_fill_unreadable)
+            may_be_intact = not (region.is_readable or may_fill_unreadable)
+            may_fill = await self._release(region, must_rewrite_all=may_be_intact)
             if may_fill and region in await run_in_thread(blob_repair.find_damaged_regions, path):
                 await self._runtime.wait_durable()
                 await run_in_thread(blob_repair.fill_region, path, region)
+                has_filled = True
                 log.error("%s: a damaged record that is no longer in use has been erased", path)
             else:
                 remaining.append(region)
+        if has_filled:
+            count_repair(self._database.parent, RepairKind.BLOB_FILE)
         if not remaining:
+            await run_in_thread(blob_repair.replace_unreadable_footer, path)
+            await run_in_thread(self._restore_frame, name)
             return LostFile(name), True
         first_key = remaining[0].previous_key or bytes(len(LAST_KEY))
         last_key = remaining[-1].next_key or LAST_KEY
         return LostFile.from_table(name, keys.BODY, first_key, last_key), False
 
-    async def _release(self, region: DamagedRegion) -> bool:
+    async def _release(self, region: DamagedRegion, *, must_rewrite_all: bool) -> bool:
         """Report the bodies that are still stored in a region, and return whether none is."""
         start = region.previous_key + b"\0"
         end = region.next_key or LAST_KEY
@@ -108,6 +125,8 @@ class BlobFileCleaner:
                 if read_bytes <= REWRITE_BYTES_MAX:
                     rewritten.append(key)
             await self._throttle.pace(sum(size_bytes for _, size_bytes in rows))
+        if must_rewrite_all and read_bytes > REWRITE_BYTES_MAX:
+            return False
         return not reports and await self._rewrite(rewritten)
 
     async def _rewrite(self, body_keys: list[bytes]) -> bool:
@@ -127,7 +146,13 @@ class BlobFileCleaner:
         # Garbage collection may have deleted the file since it was listed.
         if not file_status.exists(path) and name not in self._list_names():
             return False
-        return blob_repair.restore_frame(path, self._family_id)
+        # An empty file must not take the place of one that can still be saved.
+        if self._deleted.save(name) and not file_status.exists(path):
+            return False
+        is_restored = blob_repair.restore_frame(path, self._family_id)
+        if is_restored:
+            count_repair(self._database.parent, RepairKind.BLOB_FILE)
+        return is_restored
 
     @cached_property
     def _family_id(self) -> int:

@@ -241,6 +241,8 @@ class AuditService(audit_service_pb2_grpc.AuditServiceServicer):
             kept_copies=repairs.copies.kept_names,
             damaged_replicas=repairs.list_damage(),
             lost_packs=self._packs.list_problems(),
+            unchecked_packs=self._packs.list_unchecked(),
+            disk_repairs=sum(repairs.files.counts.read().values()),
         )
         if request.begin:
             self._scrub.begin()

@@ -19,21 +19,25 @@ from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
+from mailraft.common import file_status
 from mailraft.common.background import BackgroundTask, OnFailure, run_in_thread
 from mailraft.node.common.interfaces import GroupId
 from mailraft.node.common.throttle import Throttle
 from mailraft.node.engine import keys
 from mailraft.node.engine.errors import (
     DiskError,
+    EngineError,
     FileDamagedError,
     NoSpaceError,
     ReadFailedError,
 )
-from mailraft.node.engine.files import lost_files, manifest, parity, restoration
+from mailraft.node.engine.files import lost_files, manifest, parity, restoration, sectors
 from mailraft.node.engine.files.lost_files import LostFile
 from mailraft.node.engine.files.parity import RestoreOutcome
+from mailraft.node.engine.files.repair_counts import RepairCounts, RepairKind, count_repair
 from mailraft.node.engine.store import DATABASE_DIRECTORY, WATERMARK_FILE
 from mailraft.node.repair.blob_files import BlobFileCleaner
+from mailraft.node.repair.deleted_files import DeletedFiles
 from mailraft.node.runtime.loop import Runtime
 
 log = logging.getLogger(__name__)
@@ -69,7 +73,12 @@ class FileRepairer:
         self._directory = directory
         self._database = directory / DATABASE_DIRECTORY
         self._store = runtime.store
-        self.blob_files = BlobFileCleaner(self._database, runtime, throttle)
+        self.counts = RepairCounts(directory)
+        self._deleted = DeletedFiles(self._database, self._store)
+        self.blob_files = BlobFileCleaner(self._database, runtime, throttle, self._deleted)
+        self._compared_times: list[int] = []
+        self._compare_due_s = 0.0
+        self._known_parity = self._list_parity()
         self._saved = lost_files.load(self._database)
         self._is_giving_up = False
         self._suspects = {
@@ -85,6 +94,10 @@ class FileRepairer:
         self._copied_sequence = -1
         self._lock = asyncio.Lock()
 
+    def start(self) -> None:
+        """Begin to track the files of the store, until `finish` is called. Raises OSError."""
+        self._deleted.open()
+
     def declare_tasks(self) -> Iterable[BackgroundTask]:
         yield BackgroundTask(
             "file repair", self.run_round, interval_s=POLL_INTERVAL_S, on_failure=OnFailure.RETRY
@@ -96,6 +109,19 @@ class FileRepairer:
             on_failure=OnFailure.RETRY,
             first_delay_s=0,
         )
+        yield BackgroundTask(
+            "deleted files",
+            self._watch_directory,
+            interval_s=PROTECT_INTERVAL_S,
+            on_failure=OnFailure.RETRY,
+        )
+
+    @property
+    def restart_reason(self) -> str:
+        """The reason why the store must be closed and opened again, or "" if there is none."""
+        if not self._deleted.is_manifest_copied:
+            return ""
+        return f"{self._deleted.manifest_path} was deleted, and its copy is used after a restart"
 
     def report(self, error: FileDamagedError) -> None:
         """Schedule the repair of the file that an error names. Any thread may call this."""
@@ -158,6 +184,8 @@ class FileRepairer:
 
     async def protect(self) -> None:
         """Write the parity files of new tables, and delete those of deleted ones."""
+        if self.counts.needs_saving:
+            await run_in_thread(self.counts.save)
         await self._protect_watermark()
         state = self._read_manifest_state()
         if state == self._protected_state or time.monotonic() < self._protect_due_s:
@@ -169,11 +197,22 @@ class FileRepairer:
         if restoration.has_space_for_parity(self._database):
             self._protected_state = state
 
+    def prepare_close(self) -> None:
+        """Save the deleted files while the store still has them open. This never raises."""
+        try:
+            self.restore_missing()
+        except (OSError, EngineError) as error:
+            log.warning("cannot look for deleted files: %s", error)
+
     def finish(self, *, is_clean: bool) -> None:
         """Repair and protect what is left after the store has been closed. This never raises.
 
         A failed compaction ends the process before any round can examine its table.
         """
+        try:
+            self._deleted.close()
+        except OSError as error:
+            log.warning("cannot check or save the manifest: %s", error)
         try:
             is_pending = bool(self._suspects) and not is_clean
             tables = lost_files.describe_tables(self._database) if is_pending else {}
@@ -187,6 +226,46 @@ class FileRepairer:
                 restoration.protect_after_close(self._database, watermark, self._suspects)
         except (OSError, FileDamagedError) as error:
             log.warning("cannot protect the files of the store: %s", error)
+        if self.counts.needs_saving:
+            self.counts.save()
+
+    # ---- deleted files ---------------------------------------------------------------------------
+
+    def restore_missing(self, *, is_thorough: bool = True) -> int:
+        """Restore or report each file that should exist but does not, and return their number.
+
+        The call blocks on the disk, and raises OSError.
+        """
+        missing = self._deleted.list_missing(is_thorough=is_thorough)
+        for name in missing:
+            with suppress(OSError):  # The repair tries again, and logs the error.
+                if not name.endswith(".log") and self._deleted.save(name):
+                    continue
+            self.report(ReadFailedError(f"{self._database / name} is missing"))
+        try:
+            self._deleted.save_manifest()
+        except OSError as error:
+            self.report(ReadFailedError(f"{self._deleted.manifest_path}: {error.strerror}"))
+        if self.restart_reason:
+            self.report(ReadFailedError(self.restart_reason))
+            missing.append(self._deleted.manifest_path.name)
+        if not file_status.exists(self._directory / WATERMARK_FILE):
+            log.error("%s is missing, and will be rewritten", self._directory / WATERMARK_FILE)
+            self._store.rewrite_watermark()
+            count_repair(self._directory, RepairKind.OTHER_FILE)
+            missing.append(WATERMARK_FILE)
+        return len(missing)
+
+    async def _watch_directory(self) -> None:
+        """Look for deleted files after each change, because a crash would make their loss final."""
+        times = [each.stat().st_mtime_ns for each in (self._directory, self._database)]
+        start_s = time.monotonic()
+        if times == self._compared_times or start_s < self._compare_due_s:
+            return
+        await run_in_thread(self.restore_missing, is_thorough=False)
+        self._compared_times = times
+        pause_s = PAUSE_FACTOR * (time.monotonic() - start_s)
+        self._compare_due_s = start_s + min(pause_s, RETRY_S_MAX)
 
     # ---- repairs ---------------------------------------------------------------------------------
 
@@ -212,7 +291,9 @@ class FileRepairer:
     ) -> bool:
         """Return whether the file is intact or gone now. Raises OSError or DiskError."""
         if name.endswith(".log"):
+            self._store.rewrite_identity()  # RocksDB would keep using a log that is empty.
             await run_in_thread(self._store.flush_memtables)
+            count_repair(self._directory, RepairKind.WAL)
             log.error("%s. Its contents have been saved from memory", suspect.reason)
             return True
         if name.endswith(".blob"):
@@ -221,20 +302,25 @@ class FileRepairer:
             )
             return is_clean
         if not name.endswith(".sst"):
+            await run_in_thread(self._deleted.save_manifest)
+            if self.restart_reason:
+                return False
             suspect.is_lost = not await run_in_thread(self._restore_manifest)
         elif name not in tables:
             return True
         else:
             suspect.scope = tables[name]
+            await run_in_thread(self._deleted.save, name)
             suspect.is_lost = not await run_in_thread(self._restore_table, name, suspect)
         return not suspect.is_lost
 
     def _restore_manifest(self) -> bool:
         try:
-            restoration.protect_manifest(self._database)
+            verified = restoration.verify_manifest(self._database)
         except FileDamagedError:
             return False
-        return manifest.find_current(self._database) is not None
+        self._protected_state = None
+        return verified is not None
 
     def _restore_table(
         self, name: str, suspect: SuspectFile, *, is_last_chance: bool = False
@@ -242,14 +328,16 @@ class FileRepairer:
         """Return whether a table is intact now, or False if it is lost. Raises OSError."""
         path = self._database / name
         outcome = parity.restore(path)
-        if outcome is RestoreOutcome.IRREPARABLE:
-            suspect.is_corrupt = True
-            return False
-        if outcome is RestoreOutcome.UNPROTECTED and suspect.is_corrupt:
+        suspect.is_corrupt |= outcome is RestoreOutcome.IRREPARABLE
+        has_failed = outcome in (RestoreOutcome.IRREPARABLE, RestoreOutcome.UNPROTECTED)
+        if has_failed and suspect.is_corrupt:
+            if parity.is_unreadable(path) and not is_last_chance:
+                raise OSError(errno.EIO, os.strerror(errno.EIO), str(parity.locate(path)))
             return False
         _read_whole(path)
         if outcome is RestoreOutcome.REPAIRED:
             self._repaired.append(name)
+            count_repair(self._directory, RepairKind.TABLE)
             log.error("%s. The table has been restored from its parity file", suspect.reason)
         elif suspect.is_corrupt:
             checked_s = self._found_intact_s.setdefault(name, time.monotonic())
@@ -297,15 +385,17 @@ class FileRepairer:
 
     def _read_manifest_state(self) -> tuple[str, int] | None:
         """Return what changes whenever a table is added or removed."""
-        with suppress(FileNotFoundError):
+        with suppress(OSError):
             if (path := manifest.find_current(self._database)) is not None:
                 return path.name, path.stat().st_size
         return "", 0
 
     def _protect(self) -> None:
         paths = [self._database / name for name in self._read_tables()]
+        restoration.replace_unreadable_current(self._database)
         # This comes first, because erasure relies on it even if a later step fails.
         restoration.delete_unused_parity(self._database, paths)
+        self._count_lost_parity([*paths, *restoration.list_manifests(self._database)])
         for path in paths:
             try:
                 path.stat()
@@ -322,11 +412,26 @@ class FileRepairer:
         if all(name.endswith((".sst", ".blob", ".log")) for name in list(self._suspects)):
             restoration.protect_manifest(self._database)
         self._protect_due_s = start_s + PAUSE_FACTOR * (time.monotonic() - start_s)
+        self._known_parity = self._list_parity()
+
+    def _list_parity(self) -> set[Path]:
+        return set(self._database.glob(f"{parity.PREFIX}*"))
+
+    def _count_lost_parity(self, paths: Iterable[Path]) -> None:
+        """Count the parity of these files that the scrub has discarded, or that was deleted."""
+        lost = self._known_parity - self._list_parity()
+        self._known_parity -= lost
+        for path in lost.intersection(map(parity.locate, paths)):
+            count_repair(self._directory, RepairKind.PARITY)
+            log.error("%s was damaged or deleted, and will be written again", path)
 
     def _report_unprotected(self, path: Path, error: OSError) -> None:
         """Report a table that is missing or unreadable. A compaction may also have replaced it."""
         if error.errno not in (errno.ENOENT, errno.EIO):
             raise error
+        if file_status.exists(path) and not sectors.is_unreadable(path):
+            log.warning("cannot write the parity file of %s: %s", path, error.strerror)
+            return
         self.report(ReadFailedError(f"{path}: {error.strerror}"))
 
 

@@ -27,12 +27,14 @@ class PackScrub:
     def __init__(self, context: ColdContext, replicas: Mapping[GroupId, Replica]) -> None:
         self._context, self._replicas = context, replicas
         self._lost: dict[GroupId, dict[bytes, str]] = {}  # The problem of each pack, by its ID.
+        self._failures: dict[GroupId, str] = {}
 
     async def scrub(self, group: GroupId) -> int:
         """Check a shard if this node leads it, and return the number of newly lost packs.
 
-        Failures are only logged, because they must not stop the scrub of the local data.
+        Failures are only recorded, because they must not stop the scrub of the local data.
         """
+        self._failures.pop(group, None)
         replica = self._replicas.get(group)
         if replica is None or group == META_GROUP or not replica.leadership.leading:
             self._lost.pop(group, None)
@@ -46,9 +48,11 @@ class PackScrub:
                 pass
             await self.salvage(session)
         except (BucketError, errors.MailraftError) as error:
+            self._failures[group] = str(error)
             self._context.metrics.errors.labels("scrub").inc()
             log.warning("shard %d: the scrub of its packs is incomplete: %s", group, error)
-        except Exception:  # New mail does not depend on packs, so the node keeps running.
+        except Exception as error:  # New mail does not depend on packs, so the node keeps running.
+            self._failures[group] = repr(error)
             self._context.metrics.errors.labels("scrub").inc()
             log.exception("shard %d: the scrub of its packs failed", group)
         return len(self._lost.get(group, {}).keys() - known)
@@ -89,3 +93,8 @@ class PackScrub:
     def list_problems(self) -> list[str]:
         """Describe one lost pack of each shard that has any."""
         return list(filter(None, map(self.find_problem, self._lost)))
+
+    def list_unchecked(self) -> list[str]:
+        """Describe each shard whose packs the last pass could not check."""
+        groups = sorted(self._failures.keys() & self._replicas.keys())
+        return [f"the packs of s{each} were not checked: {self._failures[each]}" for each in groups]

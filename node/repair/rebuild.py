@@ -28,6 +28,7 @@ from mailraft.node.engine.errors import (
 )
 from mailraft.node.engine.files import lost_files, manifest, parity, quarantine, restoration
 from mailraft.node.engine.files.lost_files import LostFile
+from mailraft.node.engine.files.repair_counts import RepairKind, count_repair
 from mailraft.node.engine.files.watermark import sync_path
 from mailraft.node.engine.options import StoreOptions
 from mailraft.node.engine.store import (
@@ -73,6 +74,7 @@ def open_store(directory: Path, view: ClusterView, options: StoreOptions) -> Nod
         _give_up_tables(directory, view, options, lost, reason)
         return open_store(directory, view, options)
     quarantine.move_to_quarantine(directory, _STORE_ENTRIES)
+    count_repair(directory, RepairKind.REPLICA)
     log.critical(
         "the store of this node is damaged (%s): it is quarantined in %s, and all replicas "
         "will be rebuilt from their peers",
@@ -126,11 +128,16 @@ def _open_restored(directory: Path, view: ClusterView, options: StoreOptions) ->
     # Opening deletes the log records after a damaged one, and the tables that the manifest lacks.
     # They may exist nowhere else, unless they were never durable.
     is_doubtful = has_damaged_log or restoration.may_lack_tables(database)
-    if not is_doubtful or quarantine.read_reason(directory) is not None:
+    has_quarantine = quarantine.read_reason(directory) is not None
+    unreadable = restoration.list_unreadable_logs(database) if has_damaged_log else []
+    if unreadable and (has_quarantine or not has_peers(view)):
+        raise ReadFailedError(f"{unreadable[0]} cannot be read, because its disk fails")
+    if not is_doubtful or has_quarantine:
         return _open_verified(directory, view, options)
     copy = partial(_link_database, database)
     quarantine.copy_to_quarantine(directory, quarantine.LOST_WRITES_REASON, copy)
     try:
+        _give_up_unreadable_writes(directory, unreadable)
         store = _open_verified(directory, view, options)
     except (EngineError, OSError) as error:
         if isinstance(error, _ShortManifestError):
@@ -141,6 +148,15 @@ def _open_restored(directory: Path, view: ClusterView, options: StoreOptions) ->
     if not any(store.is_lost(group) for group, _ in store.groups()):
         quarantine.drop(directory)
     return store
+
+
+def _give_up_unreadable_writes(directory: Path, logs: Sequence[Path]) -> None:
+    """Let a store open whose write-ahead log has a bad sector, with all replicas rejoining."""
+    for path in logs:
+        # The watermark lags, so only its absence makes sure that the loss is noticed.
+        (directory / WATERMARK_FILE).unlink(missing_ok=True)
+        sync_path(directory)
+        restoration.replace_unreadable_log(path)
 
 
 def _open_verified(directory: Path, view: ClusterView, options: StoreOptions) -> NodeStore:
@@ -189,6 +205,7 @@ def _open_rejoining(directory: Path, view: ClusterView, options: StoreOptions) -
     NodeStore.accept_lost_writes(
         directory, cluster_id=view.cluster_id, node=view.node, options=options
     )
+    count_repair(directory, RepairKind.WAL)
     return _open(directory, view, options)
 
 
@@ -235,6 +252,7 @@ def _give_up_tables(
         reason,
         directory / quarantine.QUARANTINE_DIRECTORY,
     )
+    count_repair(directory, RepairKind.REPLICA)
     quarantine.remove_damage_marker(directory)
     lost_files.save(database, [])
 

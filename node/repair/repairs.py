@@ -13,6 +13,7 @@ import logging
 import time
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 
 from mailraft.common.background import BackgroundTask, OnFailure, run_in_thread
@@ -30,6 +31,7 @@ from mailraft.node.consensus.messages import TransferLeadership
 from mailraft.node.engine.errors import FileDamagedError
 from mailraft.node.engine.files import quarantine
 from mailraft.node.engine.files.lost_files import LostFile
+from mailraft.node.engine.files.repair_counts import RepairKind, count_repair
 from mailraft.node.mailstore.cold.rows import Position
 from mailraft.node.peers.digests import DigestExchange
 from mailraft.node.repair import permission
@@ -96,6 +98,7 @@ class RepairManager:
         self.copies = copies
         self.counters = RepairCounters()
         self.files = FileRepairer(directory, runtime, Throttle(budget))
+        self._store.on_body_replaced = partial(count_repair, directory, RepairKind.BODY)
         self.body_finder = BodyFinder(runtime, copies, self.files.is_being_repaired)
         self.bodies = BodyRepairer(
             view, runtime, peers, self.body_finder, Throttle(budget), self.files.restore_blob_frames
@@ -146,6 +149,11 @@ class RepairManager:
         """Check a body that another replica lacks, because a snapshot from it omits the body."""
         if group in self._replicas and not self._replicas[group].is_witness:
             self.bodies.report(group, position)
+
+    async def restore_missing_files(self) -> int:
+        count = await run_in_thread(self.files.restore_missing)
+        await self.files.run_round()
+        return count
 
     async def on_files_checked(self) -> None:
         await self.files.finish_check()
@@ -290,6 +298,9 @@ class RepairManager:
 
     async def run_round(self) -> None:
         """Release the quarantine if it is no longer needed, and give up what can be spared."""
+        if reason := self.files.restart_reason:
+            await self._exit(reason)
+            return
         self._forget_removed()
         condemned = self._list_condemned()
         lost_files = self.files.list_lost()
@@ -393,6 +404,7 @@ class RepairManager:
                 await self._runtime.transfer(group, deadline_s=now_s() + TRANSFER_S_MAX)
             await self._quarantine.begin(f"shard {group}: {reason}")
             self.counters.begun += 1
+            count_repair(self._directory, RepairKind.REPLICA)
             await self._runtime.run_between_steps(lambda: self._hosting.recreate_empty(group))
             self._damaged.pop(group, None)
             self._objections.pop(group, None)
@@ -408,6 +420,9 @@ class RepairManager:
         except OSError:
             self._giving_up = frozenset()
             raise
+        await self._exit(reason)
+
+    async def _exit(self, reason: str) -> None:
         log.critical("a file of this node's store is damaged: %s. The process will exit", reason)
         await self._runtime.prepare_shutdown(deadline_s=now_s() + TRANSFER_S_MAX)
         self._abort(FileDamagedError(reason))

@@ -6,6 +6,7 @@ comparison of the state with that of the peers runs separately (see peers/digest
 The leader of a shard also checks its packs in cold storage (see pack_scrub.py).
 
 A pass resumes after a restart (see scrub_progress.py), and reads fast enough to end within a day.
+A pass that an operator has requested reads as fast as the load of the node allows.
 """
 
 from __future__ import annotations
@@ -29,11 +30,9 @@ from mailraft.node.engine.errors import (
     StoreClosedError,
     UnknownGroupError,
 )
-from mailraft.node.engine.files.scrub_files import (
-    NEVER_READ,
-    FileCheck,
-    list_files,
-)
+from mailraft.node.engine.files.repair_counts import RepairKind, count_repair
+from mailraft.node.engine.files.restoration import DISPOSABLE
+from mailraft.node.engine.files.scrub_files import FileCheck, list_files
 from mailraft.node.engine.store import DATABASE_DIRECTORY, NodeStore
 from mailraft.node.mailstore.cold.rows import Position
 from mailraft.node.repair.rebuild import SCRUB_FILE
@@ -72,6 +71,9 @@ class ScrubFindings(Protocol):
 
     def on_intact(self, start_s: float) -> None:
         """Receive the monotonic start time of an uninterrupted pass without errors."""
+
+    async def restore_missing_files(self) -> int:
+        """Return the number of files that the store needs, but that were not in its directory."""
 
     async def on_files_checked(self) -> None: ...
 
@@ -114,14 +116,16 @@ class Scrub:
         `check_packs` checks a shard's cold storage, and returns the number of new errors.
         """
         self._directory, self._store = directory, store
-        self._automatic, self._adapts_rate = bytes_per_s != 0, bytes_per_s is None
+        self._automatic = bytes_per_s != 0
+        self._adapts_rate = not bytes_per_s
+        self._budget = budget
         self._expected_bytes = 0
         self._throttle = Throttle(budget, bytes_per_s or BYTES_PER_S)
         self._findings = findings
         self._stopped, self._checked_stopped = stopped, set[GroupId]()
         self._copies, self._check_packs = copies, check_packs
         self._is_requested = False
-        self._is_owed = False  # A requested pass has failed, and is resumed.
+        self._is_owed = False  # A requested pass is not complete yet, and resumes if it fails.
         self._wakeup = asyncio.Event()
         self._first_pass_s = time.monotonic() + FIRST_PASS_DELAY_S
         self._saved_s = time.monotonic()
@@ -214,13 +218,15 @@ class Scrub:
     async def _check_files(self) -> None:
         state, position = self.state, self._position
         database = self._directory / DATABASE_DIRECTORY
+        missing_count = await self._findings.restore_missing_files()
+        state.errors += missing_count
         for path in await run_in_thread(self._list_unchecked_files):
             await self._check_stopped()
             check = await self._check_file(path)
             if check.problem:
                 await asyncio.sleep(RECHECK_DELAY_S)
                 check = await self._check_file(path)
-            if check.problem and file_status.exists(path):
+            if check.problem and (path in self._copies or file_status.exists(path)):
                 await self._on_file_damage(path, check)
             previous = state.files.get(path.name)
             is_new = previous is None or previous != check.fingerprint
@@ -261,10 +267,10 @@ class Scrub:
         steps = check.steps()
         while (size_bytes := await run_in_thread(next, steps, None)) is not None:
             await self._pace(size_bytes)
-        if copy is None or check.problem or not file_status.exists(path):
+        if copy is None or check.problem:
             return check
         if not await run_in_thread(copy.is_intact):
-            check.problem = "its contents are not valid"
+            check.problem = "it is missing or not valid"
         return check
 
     async def _on_file_damage(self, path: Path, check: FileCheck) -> None:
@@ -274,8 +280,9 @@ class Scrub:
         if path in self._copies:
             log.error("%s: %s. The file will be rewritten", path, problem)
             await run_in_thread(self._copies[path].rewrite)
-        elif path.name.startswith(NEVER_READ):
-            log.error("%s: %s. The file is never read, so no data is lost", path, problem)
+        elif path.name.startswith(DISPOSABLE):
+            log.error("%s: %s. The file is not needed, and will be deleted", path, problem)
+            await run_in_thread(path.unlink, missing_ok=True)
         elif path.parent == self._directory:
             log.error("%s: %s. The file will be rewritten", path, problem)
             self._store.rewrite_watermark()
@@ -283,6 +290,8 @@ class Scrub:
             kind = ReadFailedError if check.is_unreadable else FileDamagedError
             self._findings.on_file_damage(kind(f"{path}: {problem}"))
             await self._findings.settle()
+            return
+        count_repair(self._directory, RepairKind.OTHER_FILE)
 
     # ---- rows ------------------------------------------------------------------------------------
 
@@ -362,7 +371,12 @@ class Scrub:
         self._check_not_restarted()
         state = self.state
         state.read_bytes += size_bytes
-        if self._adapts_rate and self.running:
+        if self._adapts_rate and self._is_owed:
+            if not self._budget.is_busy():
+                await asyncio.sleep(0)
+                return
+            self._throttle.set_rate(0)  # Only the node's budget limits the rate.
+        elif self._adapts_rate and self.running:
             rate = choose_rate(self._expected_bytes, state.read_bytes, self._measure_elapsed_s())
             self._throttle.set_rate(rate)
         await self._throttle.pace(size_bytes, rows, ROWS_PER_S)

@@ -10,10 +10,11 @@ import logging
 from collections.abc import Callable
 from pathlib import Path
 
-from mailraft.common import private_files
+from mailraft.common import file_status, private_files
 from mailraft.common.background import BackgroundTask, OnFailure
 from mailraft.node.consensus.host import RaftHost
 from mailraft.node.consensus.promise_length import PROMISE_S
+from mailraft.node.engine.files.repair_counts import RepairKind, count_repair
 from mailraft.node.runtime.loop import now_s
 from mailraft.v1 import cluster_pb2
 from mailraft.wire import election_timeout
@@ -51,6 +52,7 @@ class TimeoutAdopter:
         self._path = directory / BOUND_FILE
         self._policy = policy
         self._timeout_ms: int | None = None
+        self._stored_s = read_promise_bound_s(directory)
 
     def adopt(self) -> None:
         """Pass the election timeout to the host if it has changed."""
@@ -68,8 +70,16 @@ class TimeoutAdopter:
         """Store a new bound if one is due. Raises OSError, after which promises stay short."""
         length = self._host.promise_length
         bound_s = length.begin_store(now_s())
-        if bound_s is None:
-            return
+        if bound_s is not None:
+            await self._write(bound_s)
+            length.on_stored(bound_s)
+        elif self._stored_s > PROMISE_S and not file_status.exists(self._path):
+            # Without the file, the next start would assume the shortest lease.
+            log.error("%s is missing, and will be rewritten", self._path)
+            await self._write(self._stored_s)
+            count_repair(self._path.parent, RepairKind.OTHER_FILE)
+
+    async def _write(self, bound_s: float) -> None:
         content = f"{bound_s} {bound_s}\n".encode()  # The second copy reveals damage.
         await asyncio.to_thread(private_files.replace, self._path, content)
-        length.on_stored(bound_s)
+        self._stored_s = bound_s

@@ -41,6 +41,7 @@ _WAL_KEPT_BYTES = 4 * 1024 * 1024
 _SEGMENT_ROWS_MAX = 4_096  # The id of a row of bitmaps is its segment times this, plus its number.
 _DELETED_CHUNKS_MAX = 16  # The chunks of a deleted account that one transaction removes.
 _COMMIT_ROWS = 512  # A batch is committed early once it has changed this many rows.
+_DAMAGE_ERRORS = ("SQLITE_CORRUPT", "SQLITE_NOTADB", "SQLITE_IOERR_READ", "SQLITE_IOERR_CORRUPTFS")
 _ACCOUNT = struct.Struct("=7Q")
 _FRAME_COLUMNS = ("body", "field_values", "field_names", "imap_summaries")
 
@@ -75,7 +76,13 @@ def compute_version() -> int:
 
 def is_transient(error: Exception) -> bool:
     """Return whether a read failed for a reason other than damage, such as a lack of files."""
-    return isinstance(error, sqlite3.OperationalError)
+    return isinstance(error, sqlite3.OperationalError) and not is_damage(error)
+
+
+def is_damage(error: Exception) -> bool:
+    """Return whether an error shows that a file is corrupt, unreadable or deleted."""
+    name = getattr(error, "sqlite_errorname", "")
+    return isinstance(error, IndexDamagedError) or name.startswith(_DAMAGE_ERRORS)
 
 
 def list_files(path: Path) -> list[Path]:

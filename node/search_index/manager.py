@@ -32,6 +32,7 @@ from mailraft.node.common.metrics import NodeMetrics
 from mailraft.node.common.throttle import BackgroundBudget, Throttle
 from mailraft.node.engine import keys
 from mailraft.node.engine.errors import EngineError
+from mailraft.node.engine.files.repair_counts import RepairKind, count_repair
 from mailraft.node.engine.store import NodeStore
 from mailraft.node.mailstore.accounts.account_change import account_key_prefix
 from mailraft.node.mailstore.cold import rows as cold_rows
@@ -609,6 +610,8 @@ class SearchIndex:
             shard.error,
             shard.retry_delay_s,
         )
+        if database.is_damage(error):
+            count_repair(self._directory.parent, RepairKind.INDEX)
         if not isinstance(error, EngineError):
             shard.file.delete()
         shard.retry_timer = asyncio.get_running_loop().call_later(shard.retry_delay_s, retry)

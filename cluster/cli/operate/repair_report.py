@@ -27,6 +27,8 @@ def format_report(results: Sequence[NodeScrubResult], lost: Sequence[LostMail]) 
     for node in results:
         lines.append(_format_node(node))
         lines += (f"  {node.node} {damage.describe_damage([each])}" for each in node.replicas)
+        if node.scrub is not None:
+            lines += (f"  {each}" for each in node.scrub.unchecked_packs)
     for shard in lost:
         head = f"{describe.format_shard_name(shard.shard)}: {shard.bodies} message bodies are lost"
         if shard.error:
@@ -67,7 +69,8 @@ def _format_node(node: NodeScrubResult) -> str:
     if scrub.damaged_replicas and not scrub.lost_packs:
         state = "damaged"  # The following lines have the details.
     read = f"last pass read {scrub.completed_bytes >> 20} MiB, {scrub.errors} errors so far"
-    return f"{node.node}: {state}, {read}, {found}"
+    repairs = f", {scrub.disk_repairs} repairs on this disk" if scrub.disk_repairs else ""
+    return f"{node.node}: {state}, {read}, {found}{repairs}"
 
 
 def _format_reference(reference: pb.LostReference) -> str:
@@ -139,6 +142,8 @@ def _node_to_json(node: NodeScrubResult) -> dict[str, object]:
         "waiting": list(scrub.waiting),
         "fetching": list(scrub.fetching),
         "repairs_completed": scrub.repairs_completed,
+        "disk_repairs": scrub.disk_repairs,
+        "unchecked_packs": list(scrub.unchecked_packs),
         "kept_copies": list(scrub.kept_copies),
         "damaged_replicas": [_replica_to_json(each) for each in node.replicas],
     }

@@ -14,6 +14,8 @@ from mailraft.cluster.control.topology import mapfile
 from mailraft.cluster.errors import FileError, MapFileError, SettingsError
 from mailraft.common import file_status, private_files
 from mailraft.node.common.interfaces import MAP_FILE
+from mailraft.node.engine.files import sectors
+from mailraft.node.engine.files.repair_counts import RepairKind, count_repair
 from mailraft.v1 import cluster_pb2
 
 log = logging.getLogger(__name__)
@@ -82,6 +84,11 @@ class NodeVolume:
 
     def _read(self) -> None:
         path = self.directory / FILE_NAME
+        if sectors.is_unreadable(path):
+            raise FileError(
+                f"{path} cannot be read, because its disk fails",
+                "if the error persists, delete this file, so that the node registers again",
+            )
         try:
             document = json.loads(path.read_bytes())
             self._id = str(document["volume_id"])
@@ -102,6 +109,7 @@ class NodeVolume:
             return mapfile.load(path, sealed=True)
         except MapFileError as error:
             log.error("%s is damaged and is ignored (%s)", path, error)  # noqa: TRY400  # not a bug
+            count_repair(self.directory, RepairKind.OTHER_FILE)
             return None
 
     def _check_owner(self, name: str) -> None:

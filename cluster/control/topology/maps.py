@@ -21,6 +21,8 @@ from mailraft.cluster.control.topology import mapfile
 from mailraft.cluster.errors import MapFileError
 from mailraft.common import file_status
 from mailraft.node.common.interfaces import MAP_FILE, Configuration, GroupId, Peer, ReplicaId
+from mailraft.node.engine.files import sectors
+from mailraft.node.engine.files.repair_counts import RepairKind, count_repair
 from mailraft.v1 import cluster_pb2
 from mailraft.wire import feature_levels
 from mailraft.wire.server.revocation import RevocationList
@@ -93,6 +95,7 @@ class ClusterMaps:
             # The newest map will come from the peers. Without the copy, every replica that is
             # created here is treated as one that may have existed before.
             log.error("%s is damaged and is ignored (%s)", file, error)  # noqa: TRY400  # not a bug
+            count_repair(directory, RepairKind.OTHER_FILE)
             return cls(initial, node, file=file, reach=reach)
         if stored_map.cluster_id != initial.cluster_id:
             raise MapFileError(
@@ -216,7 +219,11 @@ class ClusterMaps:
 
     def save_adopted(self) -> None:
         with self._file_lock:
+            file = self._file if self._saved_map is not None else None
+            is_lost = file and (not file_status.exists(file) or sectors.is_unreadable(file))
             self._save(self._adopted_map)
+            if file and is_lost:  # The scrub can no longer find this damage.
+                count_repair(file.parent, RepairKind.OTHER_FILE)
 
     def rewrite_saved_map(self) -> None:
         # A newer map may list replicas that are not durable yet. After a power failure, they would
@@ -233,7 +240,7 @@ class ClusterMaps:
         self._saved_map = cluster_map
 
     def is_saved_map_intact(self) -> bool:
-        if self._file is None:
+        if self._file is None or self._saved_map is None:
             return True
         try:
             with self._file_lock:

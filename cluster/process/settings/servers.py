@@ -166,7 +166,8 @@ class NodeSettings(ServerSettings):
     """Read rate of the daily scrub, which checks all stored data for damage, in bytes per second.
 
     By default, the node chooses a rate from 8 to 64 MiB/s at which a pass ends within a day.
-    With 0, the node scrubs only on request (`mailraft check repair`).
+    With 0, the node scrubs only on request (`mailraft check repair`). Unless a rate is set, a
+    requested pass is as fast as the load allows.
     """
     search_index: bool = True
     """Keep the text of all messages in `data_dir`/search-index, for fast searches of their bodies.

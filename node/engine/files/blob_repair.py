@@ -67,9 +67,8 @@ def restore_frame(path: Path, family_id: int) -> bool:
         if not has_header:
             os.pwrite(file, header, 0)
         if not has_footer:
-            # RocksDB does not use the counts in a footer. The gap leaves space for a filler.
-            empty_footer = _add_checksum(MAGIC.ljust(FOOTER_BYTES - _CHECKSUM.size, b"\0"))
-            os.pwrite(file, bytes(RECORD.size + _KEY_BYTES) + empty_footer, end)
+            # The gap leaves space for a filler.
+            os.pwrite(file, bytes(RECORD.size + _KEY_BYTES) + _build_footer(), end)
         if has_header and has_footer:
             return False
         os.fsync(file)
@@ -93,7 +92,7 @@ def find_damaged_regions(path: Path) -> list[DamagedRegion]:
                 continue
             next_start, next_key = _find_next_record(file, offset, end)
             stated_key = _read(file, offset + RECORD.size, _KEY_BYTES)
-            is_readable = bool(_read(file, offset, next_start - offset))
+            is_readable = len(_read(file, offset, next_start - offset)) == next_start - offset
             regions.append(
                 DamagedRegion(offset, next_start, key, next_key, stated_key, is_readable)
             )
@@ -132,8 +131,27 @@ def fill_region(path: Path, region: DamagedRegion) -> None:
         start = region.start - region.start % _SECTOR_BYTES
         before = _read(file, start, region.start - start)
         after = _read(file, region.end, -region.end % _SECTOR_BYTES)
+        if not before and region.start == HEADER_BYTES:
+            before = bytes(HEADER_BYTES)  # `restore_frame` then writes the header.
+        if not after and region.end == os.fstat(file).st_size - FOOTER_BYTES:
+            after = _build_footer()
         os.pwrite(file, before + record + after, region.start - len(before))
         os.fsync(file)
+
+
+def replace_unreadable_footer(path: Path) -> None:
+    """Overwrite a footer that the disk cannot read. All records of the file must be intact."""
+    with path.open("r+b", buffering=0) as opened:
+        file = opened.fileno()
+        offset = max(os.fstat(file).st_size - FOOTER_BYTES, HEADER_BYTES)
+        if not _read(file, offset, FOOTER_BYTES):
+            os.pwrite(file, _build_footer(), offset)
+            os.fsync(file)
+
+
+def _build_footer() -> bytes:
+    """Return a footer without counts, which RocksDB does not use."""
+    return _add_checksum(MAGIC.ljust(FOOTER_BYTES - _CHECKSUM.size, b"\0"))
 
 
 def _has_valid_footer(file: int) -> bool:

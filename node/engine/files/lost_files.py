@@ -15,7 +15,7 @@ from typing import Final
 from mailraft.common import file_status
 from mailraft.node.common.interfaces import GroupId
 from mailraft.node.engine import keys
-from mailraft.node.engine.files import manifest
+from mailraft.node.engine.files import manifest, sectors
 from mailraft.node.engine.files.watermark import sync_path
 
 RECORD_FILE: Final = "lost-files"
@@ -65,6 +65,8 @@ def describe_tables(database: Path) -> dict[str, LostFile]:
 
 def load(database: Path) -> list[LostFile]:
     """Return the recorded files. An unusable record is ignored, because reads find them again."""
+    if sectors.is_unreadable(database / RECORD_FILE):
+        return []
     try:
         return [LostFile(**each) for each in json.loads((database / RECORD_FILE).read_bytes())]
     except (FileNotFoundError, ValueError, TypeError):

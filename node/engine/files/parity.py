@@ -23,17 +23,18 @@ import os
 import struct
 import threading
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
 import google_crc32c
 
+from mailraft.node.engine.files import sectors
+from mailraft.node.engine.files.sectors import SECTOR_BYTES
 from mailraft.node.engine.files.watermark import sync_path
 
 PREFIX: Final = "parity-"
-SECTOR_BYTES: Final = 4096
 COPIED_BYTES_MAX: Final = 1024 * 1024
 WIDTH_MIN_BYTES: Final = 256 * 1024
 STRIPES_MAX: Final = 32
@@ -41,7 +42,7 @@ STRIPES_MAX: Final = 32
 _MAGIC: Final = b"mrparity"
 _HEAD = struct.Struct("<8sQII")
 _CHECKSUM = struct.Struct("<I")
-_CHUNK_BYTES: Final = 1024 * 1024
+_RESOURCE_ERRORS: Final = (errno.EMFILE, errno.ENFILE, errno.ENOMEM)
 
 
 class RestoreOutcome(enum.Enum):
@@ -104,14 +105,21 @@ def protect(path: Path, size_bytes: int) -> None:
 
 
 def load(path: Path) -> ParityRecord | None:
-    """Return the parity of a file, or None if it is missing or unusable. Raises OSError."""
+    """Return the parity of a file, or None if it is missing or unusable.
+
+    Raises OSError only if the process lacks resources, which says nothing about the parity file.
+    """
     try:
-        data = locate(path).read_bytes()
+        data = sectors.salvage(locate(path))
         magic, size_bytes, width_bytes, parity_checksum = _HEAD.unpack_from(data)
         count = -(-size_bytes // SECTOR_BYTES)
         end = _HEAD.size + count * _CHECKSUM.size
         [checksum] = _CHECKSUM.unpack_from(data, end)
-    except (FileNotFoundError, struct.error):
+    except OSError as error:
+        if error.errno in _RESOURCE_ERRORS:
+            raise
+        return None
+    except struct.error:
         return None
     parity = data[end + _CHECKSUM.size :]
     if magic != _MAGIC or checksum != google_crc32c.value(data[:end]):
@@ -122,16 +130,21 @@ def load(path: Path) -> ParityRecord | None:
     return ParityRecord(size_bytes, width_bytes, checksums, parity, parity_checksum)
 
 
+def is_unreadable(path: Path) -> bool:
+    """Return whether the disk fails to read the parity of a file, which may be usable later."""
+    with suppress(OSError):
+        return sectors.is_unreadable(locate(path))
+    return False
+
+
 def discard_if_damaged(path: Path) -> None:
     """Delete the parity file of an intact file unless it is intact too. Raises OSError."""
-    try:
-        record = load(path)
-    except OSError as error:
-        if error.errno != errno.EIO:
-            raise
-        record = None
+    with suppress(OSError), _open(locate(path), os.O_RDONLY) as file:
+        os.posix_fadvise(file, 0, 0, os.POSIX_FADV_DONTNEED)  # The page cache would hide damage.
+    record = load(path)
     if record is None or google_crc32c.value(record.parity) != record.parity_checksum:
-        locate(path).unlink(missing_ok=True)
+        with suppress(OSError):  # The caller would blame the error on the intact file.
+            locate(path).unlink()
 
 
 def differs(path: Path) -> bool:
@@ -140,10 +153,10 @@ def differs(path: Path) -> bool:
     if record is None:
         return False
     with _open(path, os.O_RDONLY) as file:
-        sectors = _read_sectors(file, record.size_bytes)
+        found = sectors.read_each(file, record.size_bytes)
         return any(
             isinstance(sector, OSError) or google_crc32c.value(sector) != checksum
-            for sector, checksum in zip(sectors, record.checksums, strict=True)
+            for sector, checksum in zip(found, record.checksums, strict=True)
         )
 
 
@@ -156,6 +169,8 @@ def restore(path: Path, *, is_growing: bool = False) -> RestoreOutcome:
     """
     record = load(path)
     if record is None:
+        if is_unreadable(path) and sectors.is_unreadable(path):
+            raise OSError(errno.EIO, os.strerror(errno.EIO), str(path))
         return RestoreOutcome.UNPROTECTED
     try:
         with _open(path, os.O_RDONLY) as file:
@@ -182,7 +197,7 @@ def _reconstruct_all(file: int | None, record: ParityRecord) -> dict[int, bytes]
     """Return the contents of each damaged sector by its number, or None if one is lost."""
     restored: dict[int, bytes] = {}
     failure: OSError | None = None
-    for number, sector in enumerate(_read_sectors(file, record.size_bytes)):
+    for number, sector in enumerate(sectors.read_each(file, record.size_bytes)):
         if isinstance(sector, OSError):
             failure = sector
         elif google_crc32c.value(sector) == record.checksums[number]:
@@ -202,32 +217,9 @@ def _reconstruct(file: int | None, record: ParityRecord, number: int) -> bytes:
     value = int.from_bytes(record.parity[column : column + SECTOR_BYTES], "little")
     for offset in range(column, record.size_bytes, record.width_bytes):
         if offset != own_offset:
-            sector = _read(file, offset, min(SECTOR_BYTES, record.size_bytes - offset))
+            sector = sectors.read(file, offset, min(SECTOR_BYTES, record.size_bytes - offset))
             value ^= int.from_bytes(sector, "little")
     return value.to_bytes(SECTOR_BYTES, "little")[: record.size_bytes - own_offset]
-
-
-def _read_sectors(file: int | None, size_bytes: int) -> Iterator[bytes | OSError]:
-    """Yield each sector, or the error of a sector that the disk cannot read."""
-    for start in range(0, size_bytes, _CHUNK_BYTES):
-        end = min(start + _CHUNK_BYTES, size_bytes)
-        try:
-            chunk = _read(file, start, end - start)
-        except OSError:
-            chunk = b""
-        for offset in range(start, end, SECTOR_BYTES):
-            sector_bytes = min(SECTOR_BYTES, end - offset)
-            sector = chunk[offset - start : offset - start + sector_bytes]
-            try:
-                yield sector if len(sector) == sector_bytes else _read(file, offset, sector_bytes)
-            except OSError as error:
-                if error.errno != errno.EIO:
-                    raise
-                yield error
-
-
-def _read(file: int | None, offset: int, size_bytes: int) -> bytes:
-    return b"" if file is None else os.pread(file, size_bytes, offset)
 
 
 def _split(data: bytes) -> Iterator[bytes]:

@@ -25,6 +25,7 @@ from typing import Final
 
 from mailraft.common import file_status
 from mailraft.node.engine.errors import CorruptionError
+from mailraft.node.engine.files import sectors
 from mailraft.node.engine.files.watermark import sync_path
 
 DAMAGED_FILE: Final = "damaged"
@@ -225,6 +226,8 @@ def _new_kept_path(directory: Path) -> Path:
 
 
 def _read(path: Path) -> str | None:
+    if sectors.is_unreadable(path):  # The existence of a marker matters more than its text.
+        return f"the reason in {path} cannot be read"
     try:
         return path.read_text("utf-8", errors="replace").strip()
     except FileNotFoundError:

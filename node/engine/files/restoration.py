@@ -10,6 +10,7 @@ import logging
 import os
 import re
 import shutil
+import threading
 from collections.abc import Container, Iterable
 from contextlib import suppress
 from pathlib import Path
@@ -18,8 +19,9 @@ from typing import Final
 from mailraft.common import file_status
 from mailraft.node.engine import log_blocks
 from mailraft.node.engine.errors import FileDamagedError, LostWritesError
-from mailraft.node.engine.files import manifest, parity
+from mailraft.node.engine.files import manifest, parity, sectors
 from mailraft.node.engine.files.parity import RestoreOutcome
+from mailraft.node.engine.files.repair_counts import RepairKind, count_repair
 from mailraft.node.engine.files.watermark import FileWatermark, is_intact, sync_path
 
 log = logging.getLogger(__name__)
@@ -32,6 +34,9 @@ FREE_RATIO_MIN: Final = 0.05
 FREE_BYTES_MIN: Final = 1024**3
 RECENT_BYTES_MAX: Final = 128 * 1024**2  # A start or a stop reads at most this much of the tables.
 NEWEST_TABLES: Final = 8
+UNFINISHED_COPY: Final = "unfinished-copy"
+# RocksDB writes these files again at a start, and needs none of their contents.
+DISPOSABLE: Final = ("OPTIONS-", "IDENTITY", "rocksdict-config.json")
 _TABLE = re.compile(r"\d+\.sst")
 _LOG = re.compile(r"\d+\.log")
 _MANIFEST = re.compile(r"MANIFEST-\d+")
@@ -42,6 +47,32 @@ def list_tables(database: Path) -> list[Path]:
     return _list(database, _TABLE)
 
 
+def list_manifests(database: Path) -> list[Path]:
+    return _list(database, _MANIFEST)
+
+
+def list_unreadable_logs(database: Path) -> list[Path]:
+    return [path for path in _list(database, _LOG) if sectors.is_unreadable(path)]
+
+
+def replace_unreadable_log(path: Path) -> None:
+    """Replace a write-ahead log with a copy in which recovery ends at the first bad sector."""
+    temporary = path.with_name(UNFINISHED_COPY)
+    temporary.write_bytes(sectors.salvage(path))
+    sync_path(temporary)
+    temporary.replace(path)
+    sync_path(path.parent)
+    log.error("%s has an unreadable sector, so the writes after it are given up", path)
+
+
+def replace_unreadable_current(database: Path) -> None:
+    """Write CURRENT again if the disk cannot read it, and it can only name one manifest."""
+    if sectors.is_unreadable(database / "CURRENT"):
+        existing = list_manifests(database)
+        if len(existing) == 1:
+            write_current(existing[0])
+
+
 def restore_before_open(database: Path, watermark: Path) -> bool:
     """Verify and restore the recent files of a closed database. Raises FileDamagedError.
 
@@ -49,10 +80,13 @@ def restore_before_open(database: Path, watermark: Path) -> bool:
     """
     if not file_status.exists(database):
         return False
+    (database / UNFINISHED_COPY).unlink(missing_ok=True)
+    _delete_unreadable_disposables(database)
     restore_manifest(database)
     damaged_logs = [path for path in _list(database, _LOG) if _is_log_damaged(path)]
     for path in damaged_logs:
-        correct_flipped_bits(path)
+        if not sectors.is_unreadable(path) and correct_flipped_bits(path):
+            count_repair(database.parent, RepairKind.WAL)
     restore_tables(_list_recent_tables(database))
     _restore_watermark(database / WATERMARK_COPY, watermark)
     return any(map(_is_log_damaged, damaged_logs))
@@ -64,6 +98,7 @@ def restore_tables(paths: Iterable[Path]) -> list[Path]:
     for path in paths:
         outcome = parity.restore(path)
         if outcome is RestoreOutcome.REPAIRED:
+            count_repair(path.parent.parent, RepairKind.TABLE)
             log.error("%s was damaged, and has been restored from its parity file", path)
         elif outcome is RestoreOutcome.IRREPARABLE:
             irreparable.append(path)
@@ -75,7 +110,8 @@ def restore_manifest(database: Path) -> bool:
 
     Raises FileDamagedError if that is impossible. The database may be open.
     """
-    existing = _list(database, _MANIFEST)
+    replace_unreadable_current(database)
+    existing = list_manifests(database)
     path = manifest.find_current(database)
     was_damaged = path not in existing and len(existing) == 1 and _is_used(database)
     if was_damaged:
@@ -98,8 +134,10 @@ def restore_manifest(database: Path) -> bool:
         raise FileDamagedError(f"{path} has lost its latest records")
     if record is not None and path.stat().st_size < record.size_bytes:
         raise FileDamagedError(f"{path} is truncated")
+    if is_repaired:
+        count_repair(database.parent, RepairKind.MANIFEST)
     if was_damaged:
-        _write_current(path)
+        write_current(path)
     return was_damaged or is_repaired
 
 
@@ -135,17 +173,23 @@ def correct_flipped_bits(path: Path) -> bool:
     return True
 
 
-def protect_manifest(database: Path) -> None:
-    """Extend the parity of the manifest to its current end. Raises FileDamagedError."""
+def verify_manifest(database: Path) -> tuple[Path, int] | None:
+    """Restore the manifest, and return its path and its verified size. Raises FileDamagedError."""
     restore_manifest(database)
     path = manifest.find_current(database)
     if path is None:
-        return
+        return None
     data = path.read_bytes()
     if (offset := log_blocks.find_damaged_block(data)) is not None:
         raise FileDamagedError(f"{path}: a record is damaged in the block at offset {offset}")
-    if has_space_for_parity(database):
-        parity.protect(path, len(data))
+    return path, len(data)
+
+
+def protect_manifest(database: Path) -> None:
+    """Extend the parity of the manifest to its current end. Raises FileDamagedError."""
+    verified = verify_manifest(database)
+    if verified is not None and has_space_for_parity(database):
+        parity.protect(*verified)
 
 
 def protect_tables(paths: Iterable[Path]) -> None:
@@ -187,21 +231,32 @@ def has_space_for_parity(database: Path) -> bool:
     return usage.free > min(FREE_BYTES_MIN, FREE_RATIO_MIN * usage.total)
 
 
+def _delete_unreadable_disposables(database: Path) -> None:
+    for path in database.iterdir():
+        if path.name.startswith(DISPOSABLE) and sectors.is_unreadable(path):
+            path.unlink()
+            count_repair(database.parent, RepairKind.OTHER_FILE)
+            log.error("%s cannot be read, and will be written again", path)
+
+
 def _restore_watermark(copy: Path, watermark: Path) -> None:
     if not file_status.exists(copy):
         return
     if _has_sequence(copy) and not _has_sequence(watermark):
         copy.replace(watermark)
+        count_repair(watermark.parent, RepairKind.OTHER_FILE)
         log.error("%s was damaged, and has been restored from its copy", watermark)
     copy.unlink(missing_ok=True)
     sync_path(copy.parent)
 
 
 def _is_log_damaged(path: Path) -> bool:
-    return log_blocks.find_invalid_fragment(path.read_bytes()) is not None
+    return log_blocks.find_invalid_fragment(sectors.salvage(path)) is not None
 
 
 def _has_sequence(watermark: Path) -> bool:
+    if sectors.is_unreadable(watermark):
+        return False
     try:
         return FileWatermark(watermark).sequence is not None
     except LostWritesError:
@@ -225,12 +280,14 @@ def _list_recent_tables(database: Path) -> list[Path]:
     return recent
 
 
-def _write_current(path: Path) -> None:
-    temporary = path.with_name("restored-current")
+def write_current(path: Path) -> None:
+    """Make CURRENT name a manifest."""
+    temporary = path.with_name(f"restored-current.{threading.get_ident()}")
     temporary.write_text(f"{path.name}\n", encoding="ascii")
     sync_path(temporary)
     temporary.replace(path.with_name("CURRENT"))
     sync_path(path.parent)
+    count_repair(path.parent.parent, RepairKind.OTHER_FILE)
     log.error("%s was damaged, and has been written again", path.with_name("CURRENT"))
 
 

@@ -38,8 +38,6 @@ SETTLED_S: Final = 5.0
 # The magic number in the footer of RocksDB's block_based_table.
 _TABLE_MAGIC: Final = (0x88E241B785F4CFF7).to_bytes(8, "little")
 _CURRENT = re.compile(rb"MANIFEST-\d{6,}\n")
-# RocksDB writes these files but never reads them. It writes a new OPTIONS file at each start.
-NEVER_READ: Final = ("OPTIONS-", "IDENTITY", "rocksdict-config.json")
 # Anything else in the directory, such as LOG, lost+found or an operator's copy, is not stored data.
 _STORE_FILE = re.compile(
     r"\d+\.(sst|blob|log)|(MANIFEST|OPTIONS)-\d+|CURRENT|IDENTITY|rocksdict-config\.json"
@@ -75,8 +73,8 @@ class FileCheck:
     def steps(self) -> Iterator[int]:
         """Check the file in chunks, and yield the number of bytes read for each chunk.
 
-        A missing file yields nothing, because RocksDB deletes files that it no longer needs. A read
-        error is recorded as a problem. A lack of resources or of permissions raises OSError.
+        A missing file yields nothing, because only repair/deleted_files.py knows if it is needed. A
+        read error is recorded as a problem. A lack of resources or of permissions raises OSError.
         """
         try:
             with self._path.open("rb", buffering=0) as file:
@@ -106,7 +104,7 @@ class FileCheck:
         else:
             yield from self._check_immutable(file)
         is_protectable = name.endswith(".sst") or name.startswith("MANIFEST-")
-        if is_protectable and file_status.exists(parity.locate(self._path)):
+        if is_protectable and os.access(parity.locate(self._path), os.F_OK):
             yield from self._check_parity(file)
 
     def _check_parity(self, file: int) -> Iterator[int]:

@@ -12,6 +12,7 @@ from random import Random
 import pytest
 from typer.testing import CliRunner
 
+from bad_sectors import BadSectors
 from mailraft.client import AsyncClient, Consistency
 from mailraft.cluster.cli import app
 from mailraft.cluster.control.topology import mapfile
@@ -170,6 +171,7 @@ async def test_a_reader_gets_another_copy_of_a_damaged_body(nodes: ThreeNodes) -
         await assert_all_messages(mail, 1)
     repairer = nodes.running[1]._repairs.bodies
     assert repairer.repaired >= 1
+    assert nodes.running[1]._repairs.files.counts.read()["body"] >= 1
     assert repairer.fetched_bytes < 3 * len(build_message(7))
     await scrub_all(nodes)
     await assert_repaired_in_place(nodes)
@@ -536,3 +538,35 @@ async def test_the_scrub_saves_no_map_before_its_replicas_are_durable(
         assert maps.needs_saving
     finally:
         await nodes.stop(1)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("position", [0.0, 0.5, 0.99999])
+async def test_a_bad_sector_in_a_blob_file_is_overwritten(nodes, monkeypatch, position):
+    """The sector may also contain the header or the footer."""
+    path = find_largest(nodes, 1, "db/*.blob")
+    with BadSectors(monkeypatch) as disk:
+        disk.add(path, int(position * path.stat().st_size))
+        await scrub_all(nodes)
+        await assert_repaired_in_place(nodes)
+        assert not disk.offsets
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("pattern", ["db/*.blob", "watermark", MAP_FILE])
+async def test_a_deleted_file_that_is_not_open_is_replaced(nodes, pattern):
+    """The repair is counted, and the count survives a restart."""
+    first = nodes.data_dir(1).with_name("map.json")
+    mapfile.save(first, nodes.map)
+    await nodes.stop(1)
+    maps = ClusterMaps.open(first, 1, nodes.data_dir(1))
+    await nodes.start(1, maps=maps)
+    await wait_until(lambda: maps._saved_map is not None)
+    path = find_largest(nodes, 1, pattern)
+    path.unlink()
+    await scrub_all(nodes)
+    await wait_until(path.exists)
+    await wait_healed(nodes)
+    await restart(nodes, 1)
+    await assert_repaired_in_place(nodes)
+    assert any(nodes.running[1]._repairs.files.counts.read().values())

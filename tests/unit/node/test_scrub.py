@@ -97,6 +97,9 @@ class ScrubFixture:
     def on_intact(self, _start_s: float) -> None:
         """Do nothing, because the tests look at the findings."""
 
+    async def restore_missing_files(self) -> int:
+        return 0
+
     async def on_files_checked(self) -> None:
         """Do nothing, because nothing is repaired."""
 
@@ -107,7 +110,8 @@ class ScrubFixture:
         return self.gives_up
 
     def _is_copy_intact(self) -> bool:
-        return (self.directory / "copy").read_text() in {"the map", "the next map"}
+        path = self.directory / "copy"
+        return not path.exists() or path.read_text() in {"the map", "the next map"}
 
     def _written(self) -> None:
         self.copies_written += 1
@@ -577,3 +581,24 @@ async def test_a_recently_written_copy_is_verified(fixture, monkeypatch):
     (fixture.directory / "copy").write_text("not a map")
     await fixture.scrub.run_pass()
     assert fixture.copies_written == 1
+
+
+@pytest.mark.parametrize(
+    ("setting", "is_busy", "mib_per_s"),
+    [(None, False, set()), (0, False, set()), (None, True, {64}), (9 << 20, False, {9})],
+)
+async def test_a_requested_pass_waits_only_for_the_load_or_a_set_rate(
+    fixture, monkeypatch, setting, is_busy, mib_per_s
+):
+    """An idle node does not pause at all."""
+    scrub = fixture.make_scrub(setting)
+    rates = set()
+
+    async def record_rate(*_):
+        rates.add(scrub._throttle._bytes_per_s >> 20)
+
+    monkeypatch.setattr(scrub._throttle, "pace", record_rate)
+    monkeypatch.setattr(scrub._budget, "is_busy", lambda: is_busy)
+    scrub.begin()
+    await scrub.run_pass()
+    assert rates == mib_per_s

@@ -71,3 +71,14 @@ async def test_a_node_restarts_with_its_stored_bound(tmp_path: Path) -> None:
         await wait_until(lambda: timeouts.read_promise_bound_s(directory) == PROMISE_S)
     finally:
         await nodes.stop(1)
+
+
+async def test_a_deleted_bound_is_written_again(tmp_path: Path) -> None:
+    """The next start would otherwise vote while a long promise is still valid."""
+    policy = cluster_pb2.LevelPolicy(election_timeout_ms=2_000)
+    adopter = timeouts.TimeoutAdopter(RaftHost(1, seed=1), tmp_path, lambda: policy)
+    adopter.adopt()
+    await adopter.store_bound()
+    (tmp_path / timeouts.BOUND_FILE).unlink()
+    await adopter.store_bound()
+    assert timeouts.read_promise_bound_s(tmp_path) > PROMISE_S

@@ -194,6 +194,8 @@ class ScrubResponse(_message.Message):
     KEPT_COPIES_FIELD_NUMBER: _builtins.int
     LOST_PACKS_FIELD_NUMBER: _builtins.int
     DAMAGED_REPLICAS_FIELD_NUMBER: _builtins.int
+    DISK_REPAIRS_FIELD_NUMBER: _builtins.int
+    UNCHECKED_PACKS_FIELD_NUMBER: _builtins.int
     passes: _builtins.int
     """The number of scrub passes that have ended."""
     running: _builtins.bool
@@ -210,6 +212,8 @@ class ScrubResponse(_message.Message):
     """`repairing` and `damage` have the same meaning as in ReportResponse."""
     damage: _builtins.str
     repairs_completed: _builtins.int
+    disk_repairs: _builtins.int
+    """The number of repairs of all kinds since the data directory was created."""
     @_builtins.property
     def waiting(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """The groups whose local replica is quarantined (`waiting`), and the groups whose local replica
@@ -227,6 +231,10 @@ class ScrubResponse(_message.Message):
     @_builtins.property
     def damaged_replicas(self) -> _containers.RepeatedCompositeFieldContainer[_repair_pb2.ReplicaDamage]:
         """The replicas with damage that is not repaired yet. Absent before release 0.8.0."""
+
+    @_builtins.property
+    def unchecked_packs(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """For each shard whose packs the last pass could not check, the reason."""
 
     def __init__(
         self,
@@ -246,10 +254,12 @@ class ScrubResponse(_message.Message):
         kept_copies: _abc.Iterable[_builtins.str] | None = ...,
         lost_packs: _abc.Iterable[_builtins.str] | None = ...,
         damaged_replicas: _abc.Iterable[_repair_pb2.ReplicaDamage] | None = ...,
+        disk_repairs: _builtins.int = ...,
+        unchecked_packs: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["begun_ms", b"begun_ms", "completed_bytes", b"completed_bytes", "completed_ms", b"completed_ms", "damage", b"damage", "damaged_replicas", b"damaged_replicas", "errors", b"errors", "fetching", b"fetching", "kept_copies", b"kept_copies", "lost_packs", b"lost_packs", "passes", b"passes", "read_bytes", b"read_bytes", "repairing", b"repairing", "repairs_completed", b"repairs_completed", "running", b"running", "waiting", b"waiting"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["begun_ms", b"begun_ms", "completed_bytes", b"completed_bytes", "completed_ms", b"completed_ms", "damage", b"damage", "damaged_replicas", b"damaged_replicas", "disk_repairs", b"disk_repairs", "errors", b"errors", "fetching", b"fetching", "kept_copies", b"kept_copies", "lost_packs", b"lost_packs", "passes", b"passes", "read_bytes", b"read_bytes", "repairing", b"repairing", "repairs_completed", b"repairs_completed", "running", b"running", "unchecked_packs", b"unchecked_packs", "waiting", b"waiting"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -105,7 +105,7 @@ async def test_a_snapshot_carries_locations_instead_of_bodies(tmp_path: Path) ->
 
 
 async def test_the_scrub_reports_a_missing_pack_but_not_an_outage(cluster: ColdCluster) -> None:
-    """`check repair` names a lost pack until it is back, and no replica is quarantined."""
+    """`check repair` names a lost pack until it is back. An outage leaves it incomplete."""
 
     def fail(_request: str) -> None:
         raise BucketUnavailableError("the bucket is down")
@@ -115,7 +115,8 @@ async def test_the_scrub_reports_a_missing_pack_but_not_an_outage(cluster: ColdC
     async with IntegrityChecker(cluster.map, Insecure()) as checker:
         cluster.before_request = fail
         [result] = await checker.scrub(timeout_s=60)
-        assert (result.done, result.damaged) == (True, False)
+        assert (result.done, result.damaged) == (False, False)
+        assert "the bucket is down" in result.scrub.unchecked_packs[0]
         cluster.before_request = lambda _: None
         [result] = await checker.scrub(timeout_s=60)
         assert (result.done, result.damaged, result.found) == (True, True, 1)

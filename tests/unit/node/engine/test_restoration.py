@@ -5,13 +5,14 @@ from __future__ import annotations
 import errno
 import os
 import shutil
-from contextlib import closing
+from contextlib import closing, contextmanager
 from pathlib import Path
 from random import Random
 from types import SimpleNamespace
 
 import pytest
 
+from bad_sectors import BadSectors
 from mailraft.internal.v1 import repair_pb2
 from mailraft.node.common.interfaces import (
     AppendEntries,
@@ -30,6 +31,7 @@ from mailraft.node.engine.errors import (
     DiskError,
     FileDamagedError,
     InvalidWriteError,
+    ReadFailedError,
 )
 from mailraft.node.engine.files import (
     blob_repair,
@@ -40,10 +42,12 @@ from mailraft.node.engine.files import (
     restoration,
 )
 from mailraft.node.engine.files.parity import RestoreOutcome
+from mailraft.node.engine.files.repair_counts import RepairCounts
 from mailraft.node.engine.files.scrub_files import FileCheck
 from mailraft.node.engine.options import StoreOptions
 from mailraft.node.engine.store import NodeStore
 from mailraft.node.repair import copy_reader
+from mailraft.node.repair.files import FileRepairer
 from mailraft.node.repair.rebuild import open_store
 from mailraft.wire import bodies
 from open_store import copy_open_store
@@ -430,17 +434,21 @@ def test_a_disk_that_fails_reads_does_not_make_a_file_irreparable(tmp_path, monk
     parity.protect(path, len(data))
     pread = os.pread
     bad = range(8192, 8704)
+    inodes = {path.stat().st_ino}
 
     def read_or_fail(file, size_bytes, offset):
-        if offset < bad.stop and bad.start < offset + size_bytes:
+        is_hit = offset < bad.stop and bad.start < offset + size_bytes
+        if is_hit and os.fstat(file).st_ino in inodes:
             raise OSError(errno.EIO, "Input/output error")
         return pread(file, size_bytes, offset)
 
     monkeypatch.setattr(os, "pread", read_or_fail)
     assert parity.restore(path) is RestoreOutcome.REPAIRED
     bad = range(len(data))
-    with pytest.raises(OSError, match="Input/output error"):
-        parity.restore(path)
+    for failing in (path, parity.locate(path)):
+        inodes.add(failing.stat().st_ino)
+        with pytest.raises(OSError, match="Input/output error"):
+            parity.restore(path)
     assert path.read_bytes() == data
 
 
@@ -475,3 +483,131 @@ def test_other_damage_is_not_taken_for_a_flipped_bit():
     flipped[100] ^= 3
     assert not list(log_blocks.find_flipped_bits(bytes(flipped)))
     assert not list(log_blocks.find_flipped_bits(data[:-5]))
+
+
+# ---- bad sectors and deleted files
+
+
+@pytest.mark.parametrize(
+    "pattern",
+    [
+        "db/parity-*",
+        "db/CURRENT",
+        "db/OPTIONS-*",
+        "db/lost-files",
+        "db/watermark-copy",
+        "watermark",
+    ],
+)
+def test_a_bad_sector_in_a_replaceable_file_does_not_prevent_a_start(
+    tmp_path, contents, monkeypatch, pattern
+):
+    """Even a node without peers keeps its data and its votes."""
+    (tmp_path / "db/lost-files").write_text("[]")
+    with BadSectors(monkeypatch) as disk:
+        for path in tmp_path.glob(pattern):
+            disk.add(path, 0)
+        assert disk.offsets
+        with closing(open_node_store(tmp_path, ONE)) as store:
+            assert {group: read_all(store, group) for group in GROUPS} == contents
+
+
+@pytest.mark.usefixtures("contents")
+@pytest.mark.parametrize("pattern", ["db/*.sst", "db/MANIFEST-*"])
+def test_a_bad_sector_in_parity_condemns_only_the_parity(tmp_path, monkeypatch, pattern):
+    """The protected file counts as intact."""
+    path = max(tmp_path.glob(pattern))
+    with BadSectors(monkeypatch) as disk:
+        disk.add(parity.locate(path), 0)
+        check = FileCheck(path, None, settled_s=0)
+        list(check.steps())
+    assert not check.problem
+    assert not parity.locate(path).exists()
+
+
+def test_a_bad_sector_in_the_log_is_given_up_only_with_peers(tmp_path, monkeypatch):
+    """The replicas then rejoin, and the original log stays in quarantine."""
+    with closing(open_node_store(tmp_path / "running")) as store:
+        fill(store, 1)
+        killed = copy_open_store(tmp_path / "running", tmp_path / "killed")
+    [path] = killed.glob("db/*.log")
+    original = path.read_bytes()
+    with BadSectors(monkeypatch) as disk:
+        disk.add(path, len(original) // 2)
+        with pytest.raises(ReadFailedError, match=path.name):
+            open_node_store(killed, ONE)
+        with closing(open_node_store(killed)) as store:
+            assert store.is_lost(1)
+    assert (killed / "quarantine/db-copy" / path.name).read_bytes() == original
+
+
+@contextmanager
+def run_single_node(directory):
+    """Yield a store whose files are all open and its repairer, and close them as a node does."""
+    store = open_node_store(directory, ONE)
+    repairer = FileRepairer(directory, SimpleNamespace(store=store), None)
+    repairer.start()
+    for group in GROUPS:
+        read_all(store, group)
+    try:
+        yield store, repairer
+    finally:
+        repairer.prepare_close()
+        store.close()
+        repairer.finish(is_clean=True)
+
+
+@pytest.mark.parametrize("is_checked", [False, True])
+@pytest.mark.parametrize("pattern", ["*.blob", "*.sst", "*.log", "MANIFEST-*", "CURRENT", "*"])
+async def test_a_single_node_saves_its_deleted_files(tmp_path, contents, pattern, is_checked):
+    """The writes after the deletion survive too, even if the node stops before any check."""
+    with run_single_node(tmp_path) as (store, repairer):
+        for path in (tmp_path / "db").glob(pattern):
+            path.unlink()
+        if is_checked:
+            repairer.restore_missing()
+            await repairer.run_round()
+            assert bool(repairer.restart_reason) == (pattern in ("MANIFEST-*", "*"))
+            assert len(repairer.list_suspects()) == bool(repairer.restart_reason)
+            assert list((tmp_path / "db").glob(pattern))
+        fill(store, 4)
+        contents[4] = read_all(store, 4)
+    assert any(RepairCounts(tmp_path).read().values()) or not is_checked
+    with closing(open_node_store(tmp_path, ONE)) as store:
+        assert {group: read_all(store, group) for group in contents} == contents
+
+
+@pytest.mark.usefixtures("contents")
+def test_a_moved_file_is_saved_once_the_disk_has_space(tmp_path, monkeypatch):
+    """Until then it is reported, and no empty file takes its place."""
+    with run_single_node(tmp_path) as (_, repairer):
+        path = min(tmp_path.glob("db/*.blob"))
+        moved = path.rename(tmp_path / path.name)
+        with monkeypatch.context() as patch:
+            patch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(free=0))
+            assert repairer.restore_missing() == len(repairer.list_suspects()) == 1
+            assert repairer.blob_files.restore_frames() == ([], True)
+        assert not path.exists()
+        repairer.restore_missing()
+        assert path.read_bytes() == moved.read_bytes()
+
+
+@pytest.mark.usefixtures("contents")
+def test_the_files_that_rocksdb_deletes_are_not_missing(tmp_path):
+    """Flushes and compactions cause no repair."""
+    with run_single_node(tmp_path) as (store, repairer):
+        for group, step in enumerate([store.flush_memtables, store.compact], 4):
+            fill(store, group)
+            step()
+            repairer._protect()
+            assert repairer.restore_missing() == 0
+    assert not any(RepairCounts(tmp_path).read().values())
+
+
+@pytest.mark.usefixtures("contents")
+def test_a_store_without_its_options_file_can_be_copied(tmp_path):
+    """The rebuild of a replica begins with such a copy."""
+    with closing(open_node_store(tmp_path)) as store:
+        for path in tmp_path.glob("db/OPTIONS-*"):
+            path.unlink()
+        store._backend.copy_to(tmp_path / "copy")

@@ -15,8 +15,8 @@ from mailraft.node.common.interfaces import Put
 from mailraft.node.engine import log_blocks
 from mailraft.node.engine.errors import CorruptionError, FileDamagedError, LostWritesError
 from mailraft.node.engine.files import blob_records, scrub_files
+from mailraft.node.engine.files.restoration import DISPOSABLE
 from mailraft.node.engine.files.scrub_files import (
-    NEVER_READ,
     FileCheck,
     FileFingerprint,
     list_files,
@@ -219,7 +219,7 @@ def test_a_replaced_file_is_not_reported_as_damage(image: Path, tmp_path: Path) 
     assert again.fingerprint != seen
 
 
-@pytest.mark.parametrize("name", NEVER_READ)
+@pytest.mark.parametrize("name", DISPOSABLE)
 def test_flips_in_files_that_are_never_read_are_harmless(
     image: Path, tmp_path: Path, name: str
 ) -> None:
