@@ -20,6 +20,17 @@ class FileKind(StrEnum):
     CURRENT = "current"
     WATERMARK = "watermark"
     MAP = "map"
+    TABLE_PARITY = "table-parity"
+    MANIFEST_PARITY = "manifest-parity"
+    OPTIONS = "options"
+    SEARCH_INDEX = "search-index"
+    OTHERS = "others"  # All remaining files of the data directory are damaged at once.
+
+    @property
+    def is_optional(self) -> bool:
+        """Whether a node must work without the file, and need not notice its damage at once."""
+        kinds = (FileKind.OPTIONS, FileKind.SEARCH_INDEX, FileKind.OTHERS)
+        return self in kinds or self.endswith("-parity")
 
     @property
     def family(self) -> str:
@@ -31,6 +42,8 @@ class DamageKind(StrEnum):
     FLIP = "flip"
     TRUNCATION = "truncation"
     READ_ERROR = "read-error"
+    BAD_SECTOR = "bad-sector"  # One sector stays unreadable until it is overwritten.
+    DELETION = "deletion"
     BEYOND_PARITY = "beyond-parity"  # A bit is flipped in a table whose parity file is deleted.
     LOST_BODIES = "lost-bodies"  # The same bodies are overwritten on every node.
 
@@ -88,6 +101,7 @@ def list_cases(seed: int) -> list[SweepCase]:
     """Return all cases. The seed chooses their order and the condition of the damaged nodes."""
     rng = Random(seed)
     cases = [*_list_combinations(rng), *_list_parity_cases(rng), *_list_loss_cases()]
+    cases += _list_lasting_cases()
     # Each case reads all mail of its cluster. The cases that end a cluster are therefore spread
     # evenly, which keeps the clusters small.
     positions = {}
@@ -100,7 +114,8 @@ def list_cases(seed: int) -> list[SweepCase]:
 
 def _list_combinations(rng: Random) -> Iterator[SweepCase]:
     damages = (DamageKind.FLIP, DamageKind.TRUNCATION, DamageKind.READ_ERROR)
-    for file, damage, count, topology in product(FileKind, damages, (1, 2, 3), Topology):
+    kinds = [each for each in FileKind if not each.is_optional]
+    for file, damage, count, topology in product(kinds, damages, (1, 2, 3), Topology):
         for condition in _choose_conditions(file, damage, rng):
             case = SweepCase(file, damage, count, topology, condition)
             if _is_meaningful(case):
@@ -138,6 +153,15 @@ def _list_parity_cases(rng: Random) -> Iterator[SweepCase]:
     for file, count, topology in combinations:
         [condition] = _choose_conditions(file, DamageKind.BEYOND_PARITY, rng)
         yield SweepCase(file, DamageKind.BEYOND_PARITY, count, topology, condition)
+
+
+def _list_lasting_cases() -> Iterator[SweepCase]:
+    """Yield the bad sectors and deletions. A node meets a bad sector at its start or later."""
+    for file in FileKind:
+        down = NodeCondition.KILLED if file is FileKind.WAL else NodeCondition.STOPPED
+        yield SweepCase(file, DamageKind.BAD_SECTOR, 1, Topology.ALL_UP, down)
+        yield SweepCase(file, DamageKind.BAD_SECTOR, 1, Topology.ALL_UP, NodeCondition.RUNNING)
+        yield SweepCase(file, DamageKind.DELETION, 1, Topology.ALL_UP, NodeCondition.RUNNING)
 
 
 def _list_loss_cases() -> Iterator[SweepCase]:

@@ -11,12 +11,11 @@ from pathlib import Path
 
 from mailraft.client import MailraftError
 from mailraft.cluster.errors import ClusterError, ExitCode
-from mailraft.cluster.local.child import ChildProcess, describe_exit
+from mailraft.cluster.local.child import describe_exit
 from mailraft.cluster.local.cluster import FAST_RECONNECT, LocalCluster, LocalOptions
 from mailraft.cluster.ops.checks import IntegrityChecker
 from mailraft.cluster.ops.operator import AdminClient
 from mailraft.cluster.ops.status import ClusterStatus
-from mailraft.node.common.throttle import BYTES_PER_S
 from mailraft.v1 import cluster_pb2
 
 POLL_INTERVAL_S = 0.1
@@ -136,12 +135,6 @@ class SupervisedCluster(LocalCluster):
             stdout=asyncio.subprocess.PIPE,
             stderr=asyncio.subprocess.STDOUT,
         )
-
-    def _make_node(self, node: int) -> ChildProcess:
-        child = super()._make_node(node)
-        # At its default rate, the scrub would take most of the time.
-        child.settings["scrub_bytes_per_s"] = str(BYTES_PER_S)
-        return child
 
     async def _supervise(self, node: int) -> None:
         child = self._nodes[node]

@@ -26,6 +26,12 @@ _PATTERNS = {
     FileKind.CURRENT: "db/CURRENT",
     FileKind.WATERMARK: "watermark",
     FileKind.MAP: MAP_FILE,
+    FileKind.OPTIONS: "db/OPTIONS-*",
+    FileKind.SEARCH_INDEX: "search-index/*.sqlite",
+}
+_PROTECTED = {
+    FileKind.TABLE_PARITY: FileKind.STATE_TABLE,
+    FileKind.MANIFEST_PARITY: FileKind.MANIFEST,
 }
 _TABLE_MAGIC = (0x88E241B785F4CFF7).to_bytes(8, "little")
 _BLOB_MAGIC = (2395959).to_bytes(4, "little")
@@ -95,6 +101,15 @@ def list_files(directory: Path, kind: FileKind) -> list[Path]:
     if kind.family:
         tables = sorted(directory.glob("db/*.sst"))
         return [each for each in tables if _find_family(_read(each)) == kind.family]
+    if kind in _PROTECTED:
+        located = map(parity.locate, list_files(directory, _PROTECTED[kind]))
+        return [each for each in located if each.exists()]
+    if kind is FileKind.OTHERS:
+        patterns = [*_PATTERNS.values(), "db/*.sst", f"db/{parity.PREFIX}*"]
+        named = {each for pattern in patterns for each in directory.glob(pattern)}
+        # A temporary file exists only until it is renamed.
+        temporary = {*directory.rglob("*.new"), *directory.rglob(".*")}
+        return sorted(filter(Path.is_file, set(directory.rglob("*")) - named - temporary))
     paths = sorted(directory.glob(_PATTERNS[kind]))
     if kind is FileKind.BLOB:
         return [each for each in paths if _read(each)[-_BLOB_FOOTER_BYTES:].startswith(_BLOB_MAGIC)]
@@ -143,10 +158,14 @@ def _choose_in_file(
         paths = [each for each in paths if parity.locate(each).exists()]
     if not paths:
         return []
+    if case.file is FileKind.OTHERS:
+        return [DamageSite(node, each, 0) for each in paths]
     path = rng.choice(paths)
     offset = int(position * len(_read(path)))
     if case.file is FileKind.WAL:
         offset = int(offset * _WAL_SHARE_MAX)
+    elif case.file is FileKind.SEARCH_INDEX:
+        offset = 0  # SQLite may never read another page.
     elif case.damage is DamageKind.BEYOND_PARITY:
         offset = int(position * _FIRST_BLOCK_BYTES)
     elif case.damage is DamageKind.TRUNCATION:
@@ -170,7 +189,7 @@ def _choose_in_blob_files(
     if not free:
         return []
     chosen = rng.choice(free)
-    if case.damage is DamageKind.READ_ERROR:
+    if case.damage in (DamageKind.READ_ERROR, DamageKind.BAD_SECTOR, DamageKind.DELETION):
         return [chosen]
     # An earlier repair may have left an obsolete copy, which looks the same as the current one.
     return [each for each in bodies if each.messages == chosen.messages]

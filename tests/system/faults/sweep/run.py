@@ -10,6 +10,9 @@ return wrong bytes. There are two exceptions:
 - If a majority is killed and loses the end of its write-ahead logs, `check repair` must not exit
   with 0, and `unsafe recover` must keep all acknowledged mail that a full replica still had.
 
+After a bad sector or a deletion, the node must also have counted its repair, and must exit only for
+a deleted manifest. After a deletion it is killed, and must then start without finding any damage.
+
 A pause is the longest time between two acknowledged deliveries to one shard, without the time in
 which the sweep kept a majority down. Pauses are reported, but fail no case. A case is
 inconclusive if a node never met its read errors, or if no mail was left for a recovery to keep.

@@ -40,6 +40,7 @@ DETECTION_TIMEOUT_S = 15.0
 LOSS_TIMEOUT_S = 30.0
 # `check repair` may use up this time while it waits for a shard that has no quorum.
 REFUSAL_TIMEOUT_S = 5.0
+_LOSS = re.compile(rb".*(lost writes|damaged|is missing).*")
 _WITNESS_HINT = re.compile(r"--discard-witness-log s\d+")
 
 
@@ -64,6 +65,9 @@ class SweepCluster(SupervisedCluster):
     @property
     def full_nodes(self) -> list[int]:
         return [each for each in self.nodes if each not in self.witnesses]
+
+    def get_log_path(self, node: int) -> Path:
+        return self._nodes[node].log_path
 
     def _make_node(self, node: int) -> ChildProcess:
         directory = self._get_node_directory(node)
@@ -127,6 +131,9 @@ class DamageScenario:
         self._note("the case begins")
         await self._prepare_files()
         self._note("the files are prepared")
+        if self._case.damage is DamageKind.DELETION and self._case.file is FileKind.BLOB:
+            await self._require_readable_mail()  # RocksDB opens a blob file at its first read.
+        earlier_repairs = await self._count_repairs()
         start_s = time.monotonic()
         earlier_exits = self._cluster.exit_count
         try:
@@ -138,7 +145,11 @@ class DamageScenario:
                     await self._require_report_of_loss()
                 else:
                     await self._require_healing()
+                if self._case.damage in (DamageKind.BAD_SECTOR, DamageKind.DELETION):
+                    await self._require_lasting_repair(earlier_repairs, earlier_exits)
         finally:
+            for switch in self._cluster.read_errors.values():
+                switch.end()
             self._result.exit_count = self._cluster.exit_count - earlier_exits
             self._record_pauses(start_s)
         if self._case.needs_operator:
@@ -208,11 +219,18 @@ class DamageScenario:
             for node in self._cluster.full_nodes:
                 directory = self._cluster.data_folder(node)
                 self._surviving |= files.find_intact_messages(directory, self._sites)
+        if self._case.damage is DamageKind.BAD_SECTOR:
+            [node] = self._victims
+            offsets = {each.path: each.offset for each in self._sites}
+            self._cluster.read_errors[node].break_sectors(offsets)
+            return bool(self._sites)
         for site in self._sites:
             if self._case.damage is DamageKind.BEYOND_PARITY:
                 site.delete_parity()
             if self._case.damage is DamageKind.READ_ERROR:
                 self._cluster.read_errors[site.node].begin(site.path)
+            elif self._case.damage is DamageKind.DELETION:
+                site.path.unlink(missing_ok=True)
             elif self._case.damage is DamageKind.TRUNCATION:
                 site.truncate()
             elif self._case.damage is DamageKind.LOST_BODIES:
@@ -281,6 +299,39 @@ class DamageScenario:
         if self._case.file is not FileKind.BLOB:
             self._result.leaves_damage = bool(self._list_damaged_sites())
 
+    async def _require_lasting_repair(self, earlier_repairs: int, earlier_exits: int) -> None:
+        """Require that the node has repaired the file itself, and has counted that."""
+        case = self._case
+        cluster = self._cluster
+        [node] = self._victims
+        remaining = [str(each) for each in self._list_damaged_sites()]
+        assert not remaining, f"sectors are still unreadable: {remaining}"
+        is_counted = await self._count_repairs() > earlier_repairs
+        if not case.file.is_optional and not is_counted:
+            # A compaction may have replaced the file before the node could meet the damage.
+            assert not self._sites[0].path.exists(), "no repair was counted"
+            self._result.is_inconclusive = True
+        if case.damage is DamageKind.BAD_SECTOR:
+            self._result.is_inconclusive |= not cluster.read_errors[node].count_failed_reads()
+        else:
+            # Only the next start shows whether the node has relied on a deleted file.
+            await cluster.hold_down([node], kill=True)
+            log_path = cluster.get_log_path(node)
+            offset = log_path.stat().st_size
+            cluster.release([node])
+            await cluster.wait_until_healthy(time.monotonic() + HEALING_TIMEOUT_S)
+            await self._require_readable_mail()
+            loss = _LOSS.search(log_path.read_bytes()[offset:])
+            assert loss is None, f"the restart has revealed damage: {loss[0].decode()}"
+        needs_restart = case.damage is DamageKind.DELETION and case.file is FileKind.MANIFEST
+        exit_count = cluster.exit_count - earlier_exits
+        assert exit_count == int(needs_restart), f"the node has exited {exit_count} times"
+
+    async def _count_repairs(self) -> int:
+        states = await self._cluster.checker.fetch_scrub_states()
+        names = {f"n{each}" for each in self._victims}
+        return sum(each.scrub.disk_repairs for each in states if each.node in names and each.scrub)
+
     async def _scrub(self, deadline_s: float) -> None:
         """Do what `check repair` does, but give up as soon as a node has exited for good."""
         timeout_s = deadline_s - time.monotonic()
@@ -298,8 +349,13 @@ class DamageScenario:
         assert all(each.done for each in results), f"check repair did not finish: {summary}"
 
     def _list_damaged_sites(self) -> list[DamageSite]:
-        if self._case.damage is DamageKind.READ_ERROR:
+        if self._case.damage in (DamageKind.READ_ERROR, DamageKind.DELETION):
             return []
+        if self._case.damage is DamageKind.BAD_SECTOR:
+            if self._case.file in (FileKind.SEARCH_INDEX, FileKind.OTHERS):
+                return []  # The scrub does not read these files.
+            switches = self._cluster.read_errors
+            return [each for each in self._sites if switches[each.node].has_bad_sector(each.path)]
         return [each for each in self._sites if each.is_still_damaged()]
 
     def _list_unnoticed_sites(self) -> list[DamageSite]:
