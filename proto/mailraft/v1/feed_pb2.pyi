@@ -127,7 +127,7 @@ class WatchFeedResponse(_message.Message):
     EVENTS_FIELD_NUMBER: _builtins.int
     DELAYED_FIELD_NUMBER: _builtins.int
     cursor: _builtins.str
-    """Resumes the feed after this response. It is opaque ASCII of about 30 characters per shard."""
+    """Resumes the feed after this response. It is opaque ASCII of about 35 characters per shard."""
     delayed: _builtins.bool
     """True while a part of the cluster cannot be read, so that the absence of events does not mean
     that nothing has changed. The stream continues, and those events follow later.
