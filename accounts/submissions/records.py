@@ -141,12 +141,6 @@ class SubmissionRecord:
         return self.with_status(self.list_pending(), state, detail=detail)
 
 
-# dataclasses.fields is too slow to be called for each of 1,000 recipients.
-_MEMBER_NAMES: Final = {
-    kind: [each.name for each in fields(kind)] for kind in (SubmissionRecord, RecipientRecord)
-}
-
-
 def build_status(
     address: str, state: RecipientState, status_code: str, detail: str
 ) -> RecipientRecord:
@@ -191,6 +185,10 @@ def build_put(record: SubmissionRecord) -> PutDocument:
     members = _list_members(record)
     members["recipients"] = [_list_members(each) for each in record.recipients]
     del members["etag"]
+    for each in (members, *members["recipients"]):
+        for name in _RARE_MEMBERS:
+            if not each.get(name):
+                each.pop(name, None)
     return PutDocument(
         RECORDS_PREFIX + record.submission_id,
         _encode_json(members),
@@ -289,18 +287,13 @@ def _decode_recipient(stored: Mapping[str, Any]) -> RecipientRecord:
 
 def _list_members(value: SubmissionRecord | RecipientRecord) -> dict[str, Any]:
     # dataclasses.asdict would copy every value.
-    members = {}
-    for name in _MEMBER_NAMES[type(value)]:
-        member = getattr(value, name)
-        if member or name not in _RARE_MEMBERS:
-            members[name] = member
-    return members
+    return {each.name: getattr(value, each.name) for each in fields(value)}
 
 
 def _select_known(
     kind: type[SubmissionRecord | RecipientRecord], stored: Mapping[str, Any]
 ) -> dict[str, Any]:
-    return {name: stored[name] for name in _MEMBER_NAMES[kind] if name in stored}
+    return {each.name: stored[each.name] for each in fields(kind) if each.name in stored}
 
 
 def _encode_json(value: object) -> bytes:
