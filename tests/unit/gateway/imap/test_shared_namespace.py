@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import re
+from unittest.mock import Mock
 
 import pytest
 
@@ -11,6 +12,7 @@ from imap_client import connect_client
 from intercepted_calls import intercept_calls, record_calls
 from mailraft.accounts.shares import groups
 from mailraft.accounts.shares.policy import SharingPolicy
+from mailraft.client import errors
 from mailraft.gateway.common import watching
 from mailraft.gateway.imap.sharing import outages
 from shared_mailboxes import ACCESS_LOST, MAIL, TEAM, SharingUsers
@@ -224,6 +226,20 @@ async def test_a_grantee_can_use_the_trash_of_the_owner(users: SharingUsers) -> 
     await users.bob.ok(f"SELECT {TEAM}")
     await users.bob.ok(f"MOVE 1 {TEAM}")
     assert await users.bob("UID COPY 2 Shared/alice/Trash") == ["OK Copy completed"]
+
+
+async def test_a_copy_names_the_message_whose_body_is_lost(
+    users: SharingUsers, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The user can then copy the other messages to the other account."""
+    await users.grant("lr")
+    await users.bob.ok(f"SELECT {TEAM}")
+    monkeypatch.setattr(
+        "mailraft.gateway.mailboxes.content.MessageContent.iter_stored_chunks",
+        Mock(side_effect=errors.BlobCorruptError),
+    )
+    expected = "NO [CORRUPTION] The message with UID 1 cannot be read"
+    assert await users.bob("UID COPY 1 INBOX") == [expected]
 
 
 async def test_unusual_names_fail_cleanly(users: SharingUsers) -> None:
