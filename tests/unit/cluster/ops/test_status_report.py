@@ -14,7 +14,7 @@ from mailraft.cluster.ops.runbooks import NO_RESPONSE, RUNBOOKS, find_runbook
 from mailraft.cluster.ops.status import ClusterStatus
 from mailraft.node.admin.last_backup import FILE_NAME, LastBackupTime
 from mailraft.web.status import OverallHealth
-from mailraft.wire.submissions import LIMIT_ALARM
+from mailraft.wire.submissions import FULL_LIST_ALARM, LIMIT_ALARM
 from tidy import ROOT
 
 
@@ -46,7 +46,7 @@ def test_every_alarm_has_a_runbook() -> None:
     )
     source = "".join((ROOT / each).read_text() for each in files)
     kinds = re.findall(r'(?:alarms?\(|yield \(?|id=f?)\s*"([a-z-]+)["/]', source)
-    assert {*kinds, NO_RESPONSE, LIMIT_ALARM} == RUNBOOKS.keys()
+    assert {*kinds, NO_RESPONSE, FULL_LIST_ALARM, LIMIT_ALARM} == RUNBOOKS.keys()
 
 
 @pytest.mark.slow
