@@ -1,6 +1,6 @@
 """Places the HTML of an original within that of a reply or a forward.
 
-A quotation is sent under the name of the user who replies. It is therefore written anew from the
+A quotation is sent under the name of the user who replies. It is therefore rebuilt from the
 text, the structure and the links of the original. Copied markup could hide the reply with a style,
 load a tracking image, or close the quotation and continue as the user's own words.
 """
