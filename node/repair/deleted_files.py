@@ -60,7 +60,7 @@ class DeletedFiles:
         self._manifest = os.open(self.manifest_path, os.O_RDONLY | os.O_CLOEXEC)
 
     def close(self) -> None:
-        """Complete the copy of a deleted manifest. The store must have been closed."""
+        """Complete the copy of a deleted manifest, unless closing the store has replaced it."""
         with self._lock:
             try:
                 self.save_manifest()

@@ -159,7 +159,7 @@ async def test_corrupt_auxiliary_file_needs_no_rebuild(flipped: LocalCluster) ->
                 log = victim.log_position()
                 flip_bit(path)
                 await victim.scrub()
-                assert "The file is never read" in victim.log_since(log)
+                assert "The file is not needed" in victim.log_since(log)
                 add_row(f"bit flip: {name}", "found by scrub; harmless: nothing reads it")
 
             path = await victim.wait_for_stable_file(MAP_FILE)

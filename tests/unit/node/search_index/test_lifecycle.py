@@ -248,6 +248,7 @@ async def test_a_damaged_index_is_rebuilt(node: IndexedNode) -> None:
         node.query_index(damage)
         assert await node.find("apple") == ids, damage
         assert [each.state for each in await node.index.read_status()] == ["failed"]
+    assert node.server._repairs.files.counts.read()["index"] == 5
     await node.index.fill()
     await node.stop()
     node.index_path.write_bytes(b"not a database" * 1000)
