@@ -34,7 +34,7 @@ class ProxyNetwork:
 
     def __init__(self, seed: int = 1) -> None:
         self._cut: set[Direction] = set()
-        self._changed = asyncio.Condition()
+        self._changed = asyncio.Event()
         self._rng = Random(seed)
         self._delay_max_s = 0.0
         self._tasks: set[asyncio.Task[None]] = set()
@@ -44,9 +44,9 @@ class ProxyNetwork:
 
     async def cut(self, directions: Iterable[Direction]) -> None:
         """Block exactly these directions and unblock all others."""
-        async with self._changed:
-            self._cut = set(directions)
-            self._changed.notify_all()
+        self._cut = set(directions)
+        self._changed.set()
+        self._changed = asyncio.Event()
 
     async def heal(self) -> None:
         await self.cut(())
@@ -116,8 +116,8 @@ class ProxyNetwork:
             while True:
                 send_at_s, data = await waiting.get()
                 await asyncio.sleep(send_at_s - loop.time())
-                async with self._changed:
-                    await self._changed.wait_for(lambda: direction not in self._cut)
+                while direction in self._cut:
+                    await self._changed.wait()
                 writer.write(data)
                 await writer.drain()
                 if not data:
