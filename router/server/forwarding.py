@@ -13,6 +13,8 @@ The calls of ROUTE_GATEWAY are an exception: they are forwarded for every caller
 from __future__ import annotations
 
 import asyncio
+import math
+import time
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import aclosing
 from itertools import islice
@@ -43,6 +45,8 @@ _FAILOVER_REASONS = frozenset(each.reason for each in _FAILOVER_ERRORS)
 # With less time than this, the local error tells the caller more than another attempt would.
 FAILOVER_MIN_S = 0.2
 SLOW_READER_TIMEOUT_S = 30.0
+# A healthy node moves a delayed feed to another replica within this time.
+FEED_RECOVERY_S = 1.5
 
 Behavior = Callable[..., Any]
 
@@ -170,16 +174,26 @@ class Forwarder:
             await self._dispatcher.nodes.install(self._node.get_map())
             has_map = metadata.is_routed(context.invocation_metadata())
             was_current = False
+            leave_s = math.inf
             async with aclosing(remote(request, context)) as responses:
                 async for response in responses:
                     yield response
-                    if response.delayed and was_current and has_map:
+                    if not (response.delayed and has_map):
+                        was_current = True
+                        leave_s = math.inf
+                    elif time.monotonic() >= leave_s or not self._knows_any_leader():
                         # This node may be the one that is cut off. Clients of every release turn
                         # to another node after an error without a reason.
                         raise errors.UnavailableError("this node cannot read the whole feed")
-                    was_current = not response.delayed
+                    elif was_current:
+                        # A feed that starts delayed stays, because the shard is probably down.
+                        leave_s = min(leave_s, time.monotonic() + FEED_RECOVERY_S)
 
         return call
+
+    def _knows_any_leader(self) -> bool:
+        views = map(self._node.get_leadership, self._dispatcher.table.topology.shards)
+        return any(each is not None and each.leader for each in views)
 
     def _wrap_upload(self, _: ApiMethod, local: Behavior, remote: Behavior) -> Behavior:
         async def call(requests: Any, context: Context) -> Any:

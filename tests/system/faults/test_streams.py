@@ -110,6 +110,7 @@ class OpenStreams(AsyncExitStack):
     async def deliver(self, mail: AsyncClient, *accounts: str) -> dict[str, Any]:
         """Deliver a message, wait until every stream has reported it, and return the receipts."""
         result = await mail.deliver(b"Subject: %d\r\n\r\n" % time.time_ns(), to=accounts)
+        result.raise_for_failures()
         receipts = dict(zip(accounts, result.recipients, strict=True))
         await self.wait_for_all(lambda reader: reader.find_time_s(receipts[reader.account]))
         return receipts
