@@ -327,8 +327,14 @@ class Dispatcher:
                 started = await self.run(call, start_stream)
             destination = cold_reads.to_cold_destination(destination)
         if started is None:
+            # A feed that resumes here must not wait a second time for the leader that it has left.
+            probes_leader = method.name == "WatchFeedRange"
             call = RoutedCall(
-                nodes.balancer, destination, end_s, stream=True, get_account=get_account
+                nodes.balancer,
+                destination,
+                end_s,
+                stream=not probes_leader,
+                get_account=get_account,
             )
             started = await self.run(call, start_stream)
         return started

@@ -267,9 +267,10 @@ async def test_streams_leave_an_isolated_node(tmp_path, monkeypatch, capsys) -> 
         run_push_service(certificate, key) as push_service,
         PushingCluster(tmp_path / "cluster", push_service) as cluster,
     ):
-        faulty = min(cluster.list_holders(LED_SHARD) & cluster.list_holders(FOLLOWED_SHARD))
+        candidates = sorted(cluster.list_holders(LED_SHARD) & cluster.list_holders(FOLLOWED_SHARD))
         try:
-            for fault in FAULTS:
+            # The nodes take turns, because new streams avoid the one that has just failed.
+            for fault, faulty in zip(FAULTS, itertools.cycle(candidates[:2])):
                 columns[fault] = await measure_fault(cluster, fault, faulty)
         finally:
             with capsys.disabled():
