@@ -284,6 +284,10 @@ class Dispatcher:
                     response = await anext(responses, None)
         except TimeoutError:
             raise silence.abandon_node(nodes.balancer, address) from None
+        except errors.ReplicaLaggingError:
+            # A node that can send but not receive would leave the next stream unanswered.
+            nodes.balancer.loads.mark_suspect(address)
+            raise
         except LostError as error:
             raise errors.ShuttingDownError(f"the stream was interrupted: {error.message}") from None
         finally:

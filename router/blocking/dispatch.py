@@ -105,7 +105,11 @@ class BlockingDispatcher:
         except TimeoutError:
             raise silence.abandon_node(nodes.balancer, address) from None
         except grpc.RpcError as error:
-            raise nodes.classify_failure(address, error) from None
+            failure = nodes.classify_failure(address, error)
+            if isinstance(failure, errors.ReplicaLaggingError):
+                # A node that can send but not receive would leave the next stream unanswered.
+                nodes.balancer.loads.mark_suspect(address)
+            raise failure from None
         finally:
             responses.close()
 
