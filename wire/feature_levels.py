@@ -375,6 +375,8 @@ GATED: Mapping[str, int] = MappingProxyType(
         "mailraft.internal.v1.NamePointerService.ScanNames": NAME_POINTERS,
         "mailraft.internal.v1.NamePointerService.ReadDomain": DOMAINS,
         "mailraft.internal.v1.SharePointerService.WriteSharePointer": SHARE_POINTERS,
+        "mailraft.internal.v1.GrantChange.is_unlisted": SHARE_POINTERS,
+        "mailraft.internal.v1.GranteeRecord.is_unlisted": SHARE_POINTERS,
         "mailraft.internal.v1.DeleteMailbox.keep_tombstone": MAILBOX_TOMBSTONES,
         "mailraft.internal.v1.MailboxTombstone": MAILBOX_TOMBSTONES,
         "mailraft.internal.v1.ChoreKind.CHORE_KIND_PURGE_MAILBOX": MAILBOX_TOMBSTONES,

@@ -19,7 +19,7 @@ from functools import partial
 from typing import Any, TypeVar
 from urllib.parse import quote, unquote_to_bytes
 
-from mailraft.v1 import batch_pb2, delivery_pb2, login_pb2
+from mailraft.v1 import batch_pb2, delivery_pb2, login_pb2, rights_pb2
 from mailraft.wire import (
     documents,
     errors,
@@ -28,6 +28,7 @@ from mailraft.wire import (
     name_search,
     principals,
     queued_mail,
+    share_pointers,
 )
 from mailraft.wire.addresses import DOMAIN_MAX_LENGTH, ascii_domain
 from mailraft.wire.data_kinds import ScopedWrite
@@ -196,6 +197,7 @@ def _check(method: str, request: Any, accounts: AccountScope, granted: Permissio
         accounts.check_request(request)
         _restrict_queue_entries(request)
         _refuse_domain_rename(request, accounts)
+        _unlist_foreign_shares(request, accounts)
     elif method in SCOPED_PATHS:
         if (principal := principals.find_principal(request)) is not None:
             accounts.check(principal.account_id)
@@ -245,6 +247,16 @@ def _refuse_domain_rename(request: Any, accounts: AccountScope) -> None:
         raise errors.AccountNotAllowedError(
             "a certificate that is limited to domains cannot rename a domain"
         )
+
+
+def _unlist_foreign_shares(request: Any, accounts: AccountScope) -> None:
+    """Keep one tenant from putting folders into the mail clients of another."""
+    if not isinstance(request, rights_pb2.SetRightsRequest):
+        return
+    # The handler rejects a request with more changes.
+    for change in request.changes[: limits.RIGHTS_CHANGES_MAX]:
+        if share_pointers.get_holder_id(change.grant.grantee, request.account_id) not in accounts:
+            change.unlisted = True
 
 
 def _restrict_queue_entries(request: Any) -> None:

@@ -66,8 +66,14 @@ def _apply_change(
 ) -> None:
     if change.add and change.incarnation not in namesakes:
         namesakes[change.incarnation] = record_pb2.GranteeRecord(
-            format=rules.FORMAT, kind=change.kind, name=change.name, incarnation=change.incarnation
+            format=rules.FORMAT,
+            kind=change.kind,
+            name=change.name,
+            incarnation=change.incarnation,
+            is_unlisted=change.is_unlisted,
         )
+    if change.add and not change.is_unlisted:
+        editor.mark_listed(namesakes[change.incarnation])
     for incarnation in sorted(namesakes):
         record = namesakes[incarnation]
         mask = get_granted(record, change.mailbox) & ~change.remove | change.add
@@ -100,9 +106,18 @@ class _GrantEditor:
             record.mailboxes.insert(position, mailbox)
             record.rights.insert(position, mask)
         self._summary.grants += bool(mask) - bool(before)
+        self._record_change(record)
+        self.changed_mailboxes.add(mailbox)
+
+    def mark_listed(self, record: record_pb2.GranteeRecord) -> None:
+        """Let the nodes store a pointer in the account of a grantee."""
+        if record.is_unlisted:
+            record.is_unlisted = False
+            self._record_change(record)
+
+    def _record_change(self, record: record_pb2.GranteeRecord) -> None:
         grantee_id = grants.compute_grantee_id(record.kind, record.name, record.incarnation)
         self._changed[grantee_id] = record
-        self.changed_mailboxes.add(mailbox)
 
     def save(self) -> None:
         """Write the changed records, or raise LIMIT_REACHED."""

@@ -49,11 +49,21 @@ async def _commit_with_pointers(
     request: pb.SetRightsRequest, action: command_pb2.SetRights, call: HandlerCall
 ) -> mutations.WriteResult:
     """Commit changes of rights, and then record the shares in the accounts of their grantees."""
-    changes = zip(request.changes, action.changes, strict=True)
-    granted = [requested.grant.grantee for requested, parsed in changes if parsed.add]
+    # The marks below are not part of the fingerprint, because the level may rise before a retry.
+    fingerprint = mutations.fingerprint_action("set_rights", action, b"")
+    granted = []
+    for requested, parsed in zip(request.changes, action.changes, strict=True):
+        if not parsed.add:
+            continue
+        if not requested.unlisted:
+            granted.append(requested.grant.grantee)
+        elif call.node.cluster.feature_level >= feature_levels.SHARE_POINTERS:
+            parsed.is_unlisted = True
     replica = call.node.replica_for_account(request.account_id)
     try:
-        result = await mutations.commit_action(request, call, "set_rights", action)
+        result = await mutations.commit_action(
+            request, call, "set_rights", action, request_fingerprint=fingerprint
+        )
         if granted and (writer := find_pointer_writer(call.node)):
             await writer.write(replica, request.account_id, granted, call.deadline_s)
     except _REJECTIONS:

@@ -165,7 +165,8 @@ class SharePointerWriter:
             )
             if not page:
                 break
-            grantees = [grants.to_grant(record, 0, 0).grantee for _, record in page]
+            listed = [record for _, record in page if not record.is_unlisted]
+            grantees = [grants.to_grant(record, 0, 0).grantee for record in listed]
             is_stored &= await self._store(replica, owner_id, grantees, failed_shards)
             first_id = page[-1][0] + b"\0"
             await self._throttle.pace(0, len(page), POINTERS_PER_S)

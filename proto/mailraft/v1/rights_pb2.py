@@ -26,7 +26,7 @@ from mailraft.v1 import common_pb2 as mailraft_dot_v1_dot_common__pb2
 from mailraft.v1 import options_pb2 as mailraft_dot_v1_dot_options__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x18mailraft/v1/rights.proto\x12\x0bmailraft.v1\x1a\x18mailraft/v1/common.proto\x1a\x19mailraft/v1/options.proto\"c\n\x05Grant\x12\x12\n\nmailbox_id\x18\x01 \x01(\t\x12%\n\x07grantee\x18\x02 \x01(\x0b\x32\x14.mailraft.v1.Grantee\x12\x0e\n\x06rights\x18\x03 \x01(\t\x12\x0f\n\x07send_as\x18\x04 \x01(\x08\"X\n\x0cRightsChange\x12!\n\x05grant\x18\x01 \x01(\x0b\x32\x12.mailraft.v1.Grant\x12%\n\x04mode\x18\x02 \x01(\x0e\x32\x17.mailraft.v1.RightsMode\"\x98\x01\n\x10SetRightsRequest\x12\x12\n\naccount_id\x18\x01 \x01(\t\x12\x12\n\nrequest_id\x18\x02 \x01(\x0c\x12\x30\n\rwrite_options\x18\x03 \x01(\x0b\x32\x19.mailraft.v1.WriteOptions\x12*\n\x07\x63hanges\x18\x04 \x03(\x0b\x32\x19.mailraft.v1.RightsChange\"G\n\x11SetRightsResponse\x12\r\n\x05state\x18\x01 \x01(\t\x12#\n\x06served\x18\x02 \x01(\x0b\x32\x13.mailraft.v1.Served\"\xd4\x01\n\x11ListRightsRequest\x12\x12\n\naccount_id\x18\x01 \x01(\t\x12.\n\x0cread_options\x18\x02 \x01(\x0b\x32\x18.mailraft.v1.ReadOptions\x12\x12\n\nmailbox_id\x18\x03 \x01(\t\x12\x11\n\tpage_size\x18\x04 \x01(\r\x12\x12\n\npage_token\x18\x05 \x01(\t\x12%\n\x07grantee\x18\x06 \x01(\x0b\x32\x14.mailraft.v1.Grantee\x12\x19\n\x11\x61\x63\x63ount_wide_only\x18\x07 \x01(\x08\"\x85\x01\n\x12ListRightsResponse\x12\r\n\x05state\x18\x01 \x01(\t\x12#\n\x06served\x18\x02 \x01(\x0b\x32\x13.mailraft.v1.Served\x12\"\n\x06grants\x18\x03 \x03(\x0b\x32\x12.mailraft.v1.Grant\x12\x17\n\x0fnext_page_token\x18\x04 \x01(\t\"l\n\x12GetMyRightsRequest\x12\x12\n\naccount_id\x18\x01 \x01(\t\x12.\n\x0cread_options\x18\x02 \x01(\x0b\x32\x18.mailraft.v1.ReadOptions\x12\x12\n\nmailbox_id\x18\x03 \x01(\t\"~\n\x13GetMyRightsResponse\x12\r\n\x05state\x18\x01 \x01(\t\x12#\n\x06served\x18\x02 \x01(\x0b\x32\x13.mailraft.v1.Served\x12\x0e\n\x06rights\x18\x03 \x01(\t\x12\x0f\n\x07send_as\x18\x04 \x01(\x08\x12\x12\n\nhas_grants\x18\x05 \x01(\x08*o\n\nRightsMode\x12\x1b\n\x17RIGHTS_MODE_UNSPECIFIED\x10\x00\x12\x17\n\x13RIGHTS_MODE_REPLACE\x10\x01\x12\x13\n\x0fRIGHTS_MODE_ADD\x10\x02\x12\x16\n\x12RIGHTS_MODE_REMOVE\x10\x03\x32\xba\x02\n\rRightsService\x12_\n\tSetRights\x12\x1d.mailraft.v1.SetRightsRequest\x1a\x1e.mailraft.v1.SetRightsResponse\"\x13\xaa\xaa\xd2\x1b\x0e\x08\x02\x12\x05\x02\x03\x04\x05\x08\x18\x02:\x01\x07\x12\x61\n\nListRights\x12\x1e.mailraft.v1.ListRightsRequest\x1a\x1f.mailraft.v1.ListRightsResponse\"\x12\xaa\xaa\xd2\x1b\r\x08\x01\x12\x05\x02\x03\x04\x05\x08:\x02\x02\x07\x12\x65\n\x0bGetMyRights\x12\x1f.mailraft.v1.GetMyRightsRequest\x1a .mailraft.v1.GetMyRightsResponse\"\x13\xaa\xaa\xd2\x1b\x0e\x08\x01\x12\x05\x02\x03\x04\x05\x08:\x03\x02\x03\x07\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x18mailraft/v1/rights.proto\x12\x0bmailraft.v1\x1a\x18mailraft/v1/common.proto\x1a\x19mailraft/v1/options.proto\"c\n\x05Grant\x12\x12\n\nmailbox_id\x18\x01 \x01(\t\x12%\n\x07grantee\x18\x02 \x01(\x0b\x32\x14.mailraft.v1.Grantee\x12\x0e\n\x06rights\x18\x03 \x01(\t\x12\x0f\n\x07send_as\x18\x04 \x01(\x08\"j\n\x0cRightsChange\x12!\n\x05grant\x18\x01 \x01(\x0b\x32\x12.mailraft.v1.Grant\x12%\n\x04mode\x18\x02 \x01(\x0e\x32\x17.mailraft.v1.RightsMode\x12\x10\n\x08unlisted\x18\x03 \x01(\x08\"\x98\x01\n\x10SetRightsRequest\x12\x12\n\naccount_id\x18\x01 \x01(\t\x12\x12\n\nrequest_id\x18\x02 \x01(\x0c\x12\x30\n\rwrite_options\x18\x03 \x01(\x0b\x32\x19.mailraft.v1.WriteOptions\x12*\n\x07\x63hanges\x18\x04 \x03(\x0b\x32\x19.mailraft.v1.RightsChange\"G\n\x11SetRightsResponse\x12\r\n\x05state\x18\x01 \x01(\t\x12#\n\x06served\x18\x02 \x01(\x0b\x32\x13.mailraft.v1.Served\"\xd4\x01\n\x11ListRightsRequest\x12\x12\n\naccount_id\x18\x01 \x01(\t\x12.\n\x0cread_options\x18\x02 \x01(\x0b\x32\x18.mailraft.v1.ReadOptions\x12\x12\n\nmailbox_id\x18\x03 \x01(\t\x12\x11\n\tpage_size\x18\x04 \x01(\r\x12\x12\n\npage_token\x18\x05 \x01(\t\x12%\n\x07grantee\x18\x06 \x01(\x0b\x32\x14.mailraft.v1.Grantee\x12\x19\n\x11\x61\x63\x63ount_wide_only\x18\x07 \x01(\x08\"\x85\x01\n\x12ListRightsResponse\x12\r\n\x05state\x18\x01 \x01(\t\x12#\n\x06served\x18\x02 \x01(\x0b\x32\x13.mailraft.v1.Served\x12\"\n\x06grants\x18\x03 \x03(\x0b\x32\x12.mailraft.v1.Grant\x12\x17\n\x0fnext_page_token\x18\x04 \x01(\t\"l\n\x12GetMyRightsRequest\x12\x12\n\naccount_id\x18\x01 \x01(\t\x12.\n\x0cread_options\x18\x02 \x01(\x0b\x32\x18.mailraft.v1.ReadOptions\x12\x12\n\nmailbox_id\x18\x03 \x01(\t\"~\n\x13GetMyRightsResponse\x12\r\n\x05state\x18\x01 \x01(\t\x12#\n\x06served\x18\x02 \x01(\x0b\x32\x13.mailraft.v1.Served\x12\x0e\n\x06rights\x18\x03 \x01(\t\x12\x0f\n\x07send_as\x18\x04 \x01(\x08\x12\x12\n\nhas_grants\x18\x05 \x01(\x08*o\n\nRightsMode\x12\x1b\n\x17RIGHTS_MODE_UNSPECIFIED\x10\x00\x12\x17\n\x13RIGHTS_MODE_REPLACE\x10\x01\x12\x13\n\x0fRIGHTS_MODE_ADD\x10\x02\x12\x16\n\x12RIGHTS_MODE_REMOVE\x10\x03\x32\xba\x02\n\rRightsService\x12_\n\tSetRights\x12\x1d.mailraft.v1.SetRightsRequest\x1a\x1e.mailraft.v1.SetRightsResponse\"\x13\xaa\xaa\xd2\x1b\x0e\x08\x02\x12\x05\x02\x03\x04\x05\x08\x18\x02:\x01\x07\x12\x61\n\nListRights\x12\x1e.mailraft.v1.ListRightsRequest\x1a\x1f.mailraft.v1.ListRightsResponse\"\x12\xaa\xaa\xd2\x1b\r\x08\x01\x12\x05\x02\x03\x04\x05\x08:\x02\x02\x07\x12\x65\n\x0bGetMyRights\x12\x1f.mailraft.v1.GetMyRightsRequest\x1a .mailraft.v1.GetMyRightsResponse\"\x13\xaa\xaa\xd2\x1b\x0e\x08\x01\x12\x05\x02\x03\x04\x05\x08:\x03\x02\x03\x07\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -39,24 +39,24 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_RIGHTSSERVICE'].methods_by_name['ListRights']._serialized_options = b'\252\252\322\033\r\010\001\022\005\002\003\004\005\010:\002\002\007'
   _globals['_RIGHTSSERVICE'].methods_by_name['GetMyRights']._loaded_options = None
   _globals['_RIGHTSSERVICE'].methods_by_name['GetMyRights']._serialized_options = b'\252\252\322\033\016\010\001\022\005\002\003\004\005\010:\003\002\003\007'
-  _globals['_RIGHTSMODE']._serialized_start=1102
-  _globals['_RIGHTSMODE']._serialized_end=1213
+  _globals['_RIGHTSMODE']._serialized_start=1120
+  _globals['_RIGHTSMODE']._serialized_end=1231
   _globals['_GRANT']._serialized_start=94
   _globals['_GRANT']._serialized_end=193
   _globals['_RIGHTSCHANGE']._serialized_start=195
-  _globals['_RIGHTSCHANGE']._serialized_end=283
-  _globals['_SETRIGHTSREQUEST']._serialized_start=286
-  _globals['_SETRIGHTSREQUEST']._serialized_end=438
-  _globals['_SETRIGHTSRESPONSE']._serialized_start=440
-  _globals['_SETRIGHTSRESPONSE']._serialized_end=511
-  _globals['_LISTRIGHTSREQUEST']._serialized_start=514
-  _globals['_LISTRIGHTSREQUEST']._serialized_end=726
-  _globals['_LISTRIGHTSRESPONSE']._serialized_start=729
-  _globals['_LISTRIGHTSRESPONSE']._serialized_end=862
-  _globals['_GETMYRIGHTSREQUEST']._serialized_start=864
-  _globals['_GETMYRIGHTSREQUEST']._serialized_end=972
-  _globals['_GETMYRIGHTSRESPONSE']._serialized_start=974
-  _globals['_GETMYRIGHTSRESPONSE']._serialized_end=1100
-  _globals['_RIGHTSSERVICE']._serialized_start=1216
-  _globals['_RIGHTSSERVICE']._serialized_end=1530
+  _globals['_RIGHTSCHANGE']._serialized_end=301
+  _globals['_SETRIGHTSREQUEST']._serialized_start=304
+  _globals['_SETRIGHTSREQUEST']._serialized_end=456
+  _globals['_SETRIGHTSRESPONSE']._serialized_start=458
+  _globals['_SETRIGHTSRESPONSE']._serialized_end=529
+  _globals['_LISTRIGHTSREQUEST']._serialized_start=532
+  _globals['_LISTRIGHTSREQUEST']._serialized_end=744
+  _globals['_LISTRIGHTSRESPONSE']._serialized_start=747
+  _globals['_LISTRIGHTSRESPONSE']._serialized_end=880
+  _globals['_GETMYRIGHTSREQUEST']._serialized_start=882
+  _globals['_GETMYRIGHTSREQUEST']._serialized_end=990
+  _globals['_GETMYRIGHTSRESPONSE']._serialized_start=992
+  _globals['_GETMYRIGHTSRESPONSE']._serialized_end=1118
+  _globals['_RIGHTSSERVICE']._serialized_start=1234
+  _globals['_RIGHTSSERVICE']._serialized_end=1548
 # @@protoc_insertion_point(module_scope)

@@ -105,7 +105,12 @@ class RightsChange(_message.Message):
 
     GRANT_FIELD_NUMBER: _builtins.int
     MODE_FIELD_NUMBER: _builtins.int
+    UNLISTED_FIELD_NUMBER: _builtins.int
     mode: Global___RightsMode.ValueType
+    unlisted: _builtins.bool
+    """If true, this change does not make LogIn and the mail protocols list the share. The server sets
+    it for a grantee outside the scope of the caller's certificate.
+    """
     @_builtins.property
     def grant(self) -> Global___Grant: ...
     def __init__(
@@ -113,10 +118,11 @@ class RightsChange(_message.Message):
         *,
         grant: Global___Grant | None = ...,
         mode: Global___RightsMode.ValueType = ...,
+        unlisted: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["grant", b"grant"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["grant", b"grant", "mode", b"mode"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["grant", b"grant", "mode", b"mode", "unlisted", b"unlisted"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -984,6 +984,7 @@ class GrantChange(_message.Message):
     INCARNATION_FIELD_NUMBER: _builtins.int
     REMOVE_FIELD_NUMBER: _builtins.int
     ADD_FIELD_NUMBER: _builtins.int
+    IS_UNLISTED_FIELD_NUMBER: _builtins.int
     mailbox: _builtins.int
     """0 means the whole account."""
     kind: _builtins.int
@@ -993,6 +994,8 @@ class GrantChange(_message.Message):
     remove: _builtins.int
     """Bit masks of rights. The removal is applied first."""
     add: _builtins.int
+    is_unlisted: _builtins.bool
+    """See mailraft.v1.RightsChange.unlisted."""
     def __init__(
         self,
         *,
@@ -1002,10 +1005,11 @@ class GrantChange(_message.Message):
         incarnation: _builtins.str = ...,
         remove: _builtins.int = ...,
         add: _builtins.int = ...,
+        is_unlisted: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["add", b"add", "incarnation", b"incarnation", "kind", b"kind", "mailbox", b"mailbox", "name", b"name", "remove", b"remove"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["add", b"add", "incarnation", b"incarnation", "is_unlisted", b"is_unlisted", "kind", b"kind", "mailbox", b"mailbox", "name", b"name", "remove", b"remove"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

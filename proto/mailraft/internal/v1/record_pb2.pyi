@@ -1304,11 +1304,14 @@ class GranteeRecord(_message.Message):
     INCARNATION_FIELD_NUMBER: _builtins.int
     MAILBOXES_FIELD_NUMBER: _builtins.int
     RIGHTS_FIELD_NUMBER: _builtins.int
+    IS_UNLISTED_FIELD_NUMBER: _builtins.int
     format: _builtins.int
     kind: _builtins.int
     """The fields of a mailraft.v1.Grantee."""
     name: _builtins.str
     incarnation: _builtins.str
+    is_unlisted: _builtins.bool
+    """Only unlisted changes have added rights, so the nodes store no pointer for the grantee."""
     @_builtins.property
     def mailboxes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """Ascending mailbox numbers, where 0 means the whole account."""
@@ -1326,10 +1329,11 @@ class GranteeRecord(_message.Message):
         incarnation: _builtins.str = ...,
         mailboxes: _abc.Iterable[_builtins.int] | None = ...,
         rights: _abc.Iterable[_builtins.int] | None = ...,
+        is_unlisted: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["format", b"format", "incarnation", b"incarnation", "kind", b"kind", "mailboxes", b"mailboxes", "name", b"name", "rights", b"rights"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["format", b"format", "incarnation", b"incarnation", "is_unlisted", b"is_unlisted", "kind", b"kind", "mailboxes", b"mailboxes", "name", b"name", "rights", b"rights"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -12,12 +12,14 @@ from mailraft.accounts.logins import profile
 from mailraft.accounts.renaming.account import rename_account
 from mailraft.accounts.shares import names
 from mailraft.accounts.shares.records import read_records
-from mailraft.client import errors
+from mailraft.client import Consistency, errors
 from mailraft.client.ids import request_ids
+from mailraft.cluster.ops.certs import authority
 from mailraft.node.services.rights import pointer_service, pointers
 from mailraft.v1 import rights_pb2, rights_pb2_grpc
 from mailraft.v1.rights_pb2 import Grant
 from mailraft.wire import feature_levels, share_pointers
+from mailraft.wire.server.access import Role
 from sharing_steps import create_accounts, create_group, list_visible, open_shares
 from three_nodes import ThreeNodes, wait_until
 
@@ -67,6 +69,32 @@ async def test_a_service_finds_the_shares_of_plain_stubs(tmp_path, monkeypatch):
         user = await admin.resolve_user(BOB)
         assert len(user.principal.groups) == 2
         assert user.incomplete
+
+
+@pytest.mark.parametrize("via", ["node", "router"])
+async def test_a_tenant_lists_no_share_for_the_user_of_another(tmp_path, monkeypatch, via):
+    """Neither the call nor a later check records it, until an admin grants the same rights."""
+    monkeypatch.setattr(pointers, "POLL_S", 3_600.0)  # Only the test runs the check.
+    stranger = "zoe@other.test"
+    async with run_api_site(tmp_path, gateways=0) as site:
+        authority.issue(site.certs, "tenant", Role.SERVICE, domains=["old.test"])
+        admin = site.connect()
+        await create_accounts(admin, ANN, BOB, stranger)
+        node = site.running[1]._node
+
+        async def list_owners_after_check(account_id):
+            node.share_pointers.postpone(node.replica_for_account(ANN), ANN)
+            await node.share_pointers.run_once()
+            records = await read_records(admin, account_id, consistency=Consistency.LINEARIZABLE)
+            return list(records.pointers)
+
+        grants = [await build_grant(admin, each) for each in (BOB, stranger)]
+        await site.connect("tenant", via).set_rights(ANN, grants)
+        assert await list_owners_after_check(BOB) == [ANN]
+        assert await list_owners_after_check(stranger) == []
+        with mock.patch.object(pointers.PointerClient, "call", side_effect=errors.NoLeaderError):
+            await admin.set_rights(ANN, grants)
+        assert await list_owners_after_check(stranger) == [ANN]
 
 
 async def test_the_share_follows_renames_and_successors(client):
