@@ -189,8 +189,13 @@ async def test_replicas_with_different_damage_repair_each_other(nodes: ThreeNode
 
 @pytest.mark.slow
 @pytest.mark.parametrize("size_ratio", [0.0, 0.5, 0.9999])
-async def test_a_truncated_blob_file_costs_only_its_end(nodes: ThreeNodes, size_ratio) -> None:
+async def test_a_truncated_blob_file_costs_only_its_end(
+    nodes: ThreeNodes, monkeypatch, size_ratio
+) -> None:
     """RocksDB alone would read no body of a file without a footer."""
+    # On a slow machine, either task could rewrite the repaired file before the test examines it.
+    monkeypatch.setattr("mailraft.node.runtime.erasure_schedule.POLL_S", 3_600.0)
+    monkeypatch.setattr("mailraft.node.engine.disk_space.COLLECT_EVERY_FULL_S", 3_600.0)
     path = find_largest(nodes, 1, "db/*.blob")
     await nodes.stop(1)
     os.truncate(path, int(size_ratio * path.stat().st_size))
