@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 
 import xxhash
 
@@ -87,21 +87,27 @@ class EventFilter:
             account_id in self._account_ids or name_search.get_domain(account_id) in self._domains
         )
 
-    def follows_rename(self, rename: PastRename, account_id: str) -> bool:
-        """Return whether the account `account_id` matches by the name that it had before a rename.
+    def follows_renames(self, renames: Sequence[PastRename], account_id: str) -> bool:
+        """Return whether the account `account_id` matches by a name that it had before a rename.
 
         Raises ACCOUNT_NOT_ALLOWED if the consumer needs a new certificate in order to miss nothing.
         """
-        name = rename.old_name
-        if not self.matches_account(name):
+        matching = [each for each in renames if self.matches_account(each.old_name)]
+        if not matching:
             return False
         if account_id in self._scope:
             return True
-        if rename.renames_domain or name in self._account_ids or name in self._scope.patterns:
-            raise errors.AccountNotAllowedError(
-                f"{name} was renamed, and the certificate does not allow access to its new name; "
-                "resume with the same filter and cursor, and with a certificate for both names"
-            )
+        # An account can leave on its own after the consumer has followed the rename of its domain.
+        departure = next(each for each in reversed(renames) if each.old_name in self._scope)
+        for rename in matching:
+            name = rename.old_name
+            has_left_with_domain = rename.renames_domain and departure.renames_domain
+            if has_left_with_domain or name in self._account_ids or name in self._scope.patterns:
+                raise errors.AccountNotAllowedError(
+                    f"{name} was renamed, and the certificate does not allow access to its new "
+                    "name; resume with the same filter and cursor, and with a certificate for "
+                    "both names"
+                )
         # One account that leaves a domain must not stop the consumer of all the others.
         return False
 

@@ -116,11 +116,9 @@ class FeedReader:
     def _matches_account(self, record: FeedRecord) -> bool:
         if self._filter.matches_account(record.account_id):
             return True
-        return any(
-            self._filter.follows_rename(each, record.account_id)
-            for each in rename_history.decode(record.rename_history)
-            if not each.precedes(self._start_ms)
-        )
+        history = rename_history.decode(record.rename_history)
+        renames = [each for each in history if not each.precedes(self._start_ms)]
+        return self._filter.follows_renames(renames, record.account_id)
 
     def _convert(self, view: View, record: FeedRecord) -> list[pb.FeedEvent]:
         if not record.submission_changes:

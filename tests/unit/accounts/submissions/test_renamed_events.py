@@ -120,14 +120,25 @@ def test_a_certificate_is_not_widened_by_a_rename() -> None:
     """The stream fails, unless a single account that nobody has named leaves a domain."""
     rename = PastRename(FIRST, "")
     domain = AccountScope(domains=("first.test",))
-    assert not EventFilter(FeedFilter(), domain).follows_rename(rename, SECOND)
+    assert not EventFilter(FeedFilter(), domain).follows_renames([rename], SECOND)
     for event_filter, each in (
         (EventFilter(FeedFilter(account_ids=[FIRST]), domain), rename),
         (EventFilter(FeedFilter(), AccountScope((FIRST,))), rename),
         (EventFilter(FeedFilter(), domain), rename._replace(renames_domain=True)),
     ):
         with pytest.raises(errors.AccountNotAllowedError, match="both names"):
-            event_filter.follows_rename(each, SECOND)
+            event_filter.follows_renames([each], SECOND)
+
+
+def test_an_account_that_leaves_a_renamed_domain_does_not_stop_the_feed() -> None:
+    """A second rename of the whole domain still requires a new certificate."""
+    scope = AccountScope(domains=("first.test", "second.test"))
+    event_filter = EventFilter(FeedFilter(domains=["first.test"]), scope)
+    first = PastRename(FIRST, "", renames_domain=True)
+    assert event_filter.follows_renames([first], SECOND)
+    assert not event_filter.follows_renames([first, PastRename(SECOND, "")], THIRD)
+    with pytest.raises(errors.AccountNotAllowedError):
+        event_filter.follows_renames([first, PastRename(SECOND, "", renames_domain=True)], THIRD)
 
 
 @pytest.mark.slow
