@@ -578,6 +578,22 @@ async def test_a_single_node_saves_its_deleted_files(tmp_path, contents, pattern
 
 
 @pytest.mark.usefixtures("contents")
+def test_the_periodic_check_saves_a_file_that_is_newer_than_its_first_run(tmp_path):
+    """A crash before the next scrub would otherwise lose the bodies in that file."""
+    with run_single_node(tmp_path) as (store, repairer):
+        assert repairer.restore_missing(is_thorough=False) == 0
+        older = set(tmp_path.glob("db/*.blob"))
+        fill(store, 4)
+        store.flush_memtables()
+        read_all(store, 4)
+        path = min(set(tmp_path.glob("db/*.blob")) - older)
+        original = path.read_bytes()
+        path.unlink()
+        assert repairer.restore_missing(is_thorough=False) == 1
+        assert path.read_bytes() == original
+
+
+@pytest.mark.usefixtures("contents")
 def test_a_moved_file_is_saved_once_the_disk_has_space(tmp_path, monkeypatch):
     """Until then it is reported, and no empty file takes its place."""
     with run_single_node(tmp_path) as (_, repairer):

@@ -16,9 +16,10 @@ from mailraft.node.services import staleness
 from mailraft.node.services.base import HandlerCall
 from mailraft.node.services.cluster import ClusterHandler
 from mailraft.node.services.watching import watch
+from mailraft.node.services.watching.watch_feed import FeedHandler
 from mailraft.node.services.watching.watch_shard import WatchShardHandler
-from mailraft.v1 import change_pb2, cluster_pb2
-from mailraft.wire import errors
+from mailraft.v1 import change_pb2, cluster_pb2, feed_pb2
+from mailraft.wire import errors, feed
 
 LEADER = replica_id(OTHER_NODE, 1)
 
@@ -182,3 +183,17 @@ async def test_the_streams_of_a_shard_and_of_the_map_end(stepped):
             stepped.now_s += staleness.UNCONFIRMED_MAX_S
             with pytest.raises(errors.ReplicaLaggingError):
                 await anext(stream)
+
+
+async def test_the_feed_of_a_stale_replica_ends(stepped, monkeypatch):
+    """Further heartbeats would tell the consumer that it has missed nothing."""
+    monkeypatch.setattr(feed, "HEARTBEAT_S", 0)
+    request = feed_pb2.WatchFeedRangeRequest()
+    stream = FeedHandler(asyncio.Event()).WatchFeedRange(request, stepped.call)
+    async with aclosing(stream):
+        first = await anext(stream)
+        assert await anext(stream) == first
+        lose_leader(stepped.node.shards[0])
+        stepped.now_s += staleness.UNCONFIRMED_MAX_S
+        with pytest.raises(errors.ReplicaLaggingError):
+            await anext(stream)
