@@ -47,7 +47,8 @@ mailboxes. A key that ends in a colon is a prefix. Future keys will start with `
 
 The last two columns state which updates set and remove a key without `keep_reserved_attributes`.
 An update is conditional if it has an etag or `if_in_state`. It removes the keys that it omits only
-if it changes no attribute outside their row. The keys for forwarding are always set together.
+if it has `write_options` and changes no attribute outside their row.
+The keys for forwarding are always set together.
 
 {attributes}
 """

@@ -10,7 +10,6 @@ from mailraft.client.aio.base import ClientBase
 from mailraft.client.incarnations import with_incarnation
 from mailraft.client.options import ReadArgs, WriteArgs
 from mailraft.v1 import account_pb2
-from mailraft.wire import feature_levels
 
 
 class AccountCalls(ClientBase):
@@ -147,15 +146,16 @@ class AccountCalls(ClientBase):
         nothing changes.
 
         `attributes` replaces the attributes of applications. From feature level 8 on, the reserved
-        attributes that it omits are kept, unless removing one setting is the only change that a
-        conditional update makes to the map. With `keep_reserved_attributes=True` they are always
-        kept, and with False they are removed.
+        attributes that it omits are kept, unless `keep_reserved_attributes` is False. True makes
+        the call fail below that level.
 
         `freeze_ms` makes other writes to the account fail with OverloadedError for up to a minute,
         and 0 ends such a freeze (feature level 5).
         """
-        if keep_reserved_attributes:
-            await self._require_feature_level(feature_levels.RESERVED_ATTRIBUTES, args)
+        if attributes is not None:
+            keep_reserved_attributes = await self._choose_attribute_protection(
+                args, etag, requested=keep_reserved_attributes
+            )
         values = (max_bytes, max_messages, attributes, undelete_window_ms)
         request = account_pb2.UpdateAccountRequest(
             account_id=account_id,

@@ -186,8 +186,10 @@ class MailboxCalls(ClientBase):
         }
         if retention is not None and retention.ignore_default:
             await self._require_feature_level(feature_levels.EXPIRY, args)
-        if keep_reserved_attributes:
-            await self._require_feature_level(feature_levels.RESERVED_ATTRIBUTES, args)
+        if attributes is not None:
+            keep_reserved_attributes = await self._choose_attribute_protection(
+                args, etag, requested=keep_reserved_attributes
+            )
         resolved_id = await self._resolve_mailbox_id(account_id, mailbox_id, args)
         request = calls.build_update_mailbox_request(account_id, resolved_id, values, etag)
         if keep_reserved_attributes is not None:

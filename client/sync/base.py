@@ -116,6 +116,18 @@ class ClientBase:
             feature_levels.require(needed, self._find_feature_level(needed, args))
             self._confirmed_levels.add(needed)
 
+    def _choose_attribute_protection(
+        self, args: WriteArgs, etag: str, *, requested: bool | None
+    ) -> bool | None:
+        """Return the field `keep_reserved_attributes` for an update of attributes."""
+        needed = feature_levels.RESERVED_ATTRIBUTES
+        if requested:
+            self._require_feature_level(needed, args)
+        if requested is not None or not (etag or args.get("if_in_state")):
+            return requested
+        # Without the field, a node could take a conditional update for a removal by 0.8.0.
+        return True if self._find_feature_level(needed, args) >= needed else None
+
     def _attach_principal(self, request: Any, deadline_s: float) -> None:
         """Name this view's principal in a request, once every node is known to enforce it."""
         if self._principal is None or isinstance(request, _CLUSTER_REQUESTS):

@@ -19,12 +19,15 @@ async def commit_update(
     """Commit an update. Raises FeatureNotEnabledError if it must keep attributes but cannot."""
     # The option is not part of the fingerprint, because the level may rise before a retry.
     fingerprint = mutations.fingerprint_action(name, action, b"")
-    if action.set_attributes and request.HasField("keep_reserved_attributes"):
-        level = call.node.cluster.feature_level
-        if request.keep_reserved_attributes:
-            feature_levels.require(feature_levels.RESERVED_ATTRIBUTES, level)
-        if level >= feature_levels.RESERVED_ATTRIBUTES:
+    level = call.node.cluster.feature_level
+    if action.set_attributes and request.keep_reserved_attributes:
+        feature_levels.require(feature_levels.RESERVED_ATTRIBUTES, level)
+    if action.set_attributes and level >= feature_levels.RESERVED_ATTRIBUTES:
+        if request.HasField("keep_reserved_attributes"):
             action.keep_reserved_attributes = request.keep_reserved_attributes
+        elif not request.HasField("write_options"):
+            # The processes of 0.8.0 and earlier always send that field, even if it is empty.
+            action.keep_reserved_attributes = True
     return await mutations.commit_action(
         request, call, name, action, if_object=etag, request_fingerprint=fingerprint
     )

@@ -33,6 +33,20 @@ async def update_conditionally(mail, name, attributes, **options):
     return dict(updated.attributes)
 
 
+async def update_with_stub(site, account, attributes, **fields):
+    """Do the same with a plain stub, which sets only the given further fields."""
+    request = account_pb2.UpdateAccountRequest(
+        account_id=account.account_id,
+        request_id=request_ids.next(),
+        account={"attributes": attributes, "etag": account.etag},
+        update_mask={"paths": ["attributes"]},
+        **fields,
+    )
+    async with grpc.aio.insecure_channel(site.addresses["node"]) as channel:
+        response = await account_pb2_grpc.AccountServiceStub(channel).UpdateAccount(request)
+    return dict(response.account.attributes)
+
+
 async def test_an_application_replaces_only_its_own_attributes(site):
     """This holds for plain stubs with and without an etag, and the limit counts only its keys."""
     mail = site.connect()
@@ -68,8 +82,15 @@ async def test_forwarding_is_replaced_as_a_whole(site):
     mail = site.connect()
     await mail.create_account("ann", attributes={keys.FORWARD: "a", keys.FORWARD_ONLY: "true"})
     await mail.update_account("ann", attributes={keys.FORWARD: "b"})
-    kept = await update_conditionally(mail, "ann", {}, keep_reserved_attributes=True)
+    kept = await update_conditionally(mail, "ann", {})
     assert kept == {keys.FORWARD: "b"}
+
+
+async def test_a_repeated_update_with_an_etag_keeps_the_forwarding(site):
+    """The omitted forwarding is the only difference between the two maps."""
+    attributes = {"crm": "1", keys.FORWARD: "a"}
+    account = await site.connect().create_account("ann", attributes=attributes)
+    assert await update_with_stub(site, account, {"crm": "1"}) == attributes
 
 
 async def test_the_updates_of_released_commands_remove_their_keys(site):
@@ -85,8 +106,8 @@ async def test_the_updates_of_released_commands_remove_their_keys(site):
     ]
     for number, (before, after) in enumerate(changes):
         account = await mail.create_account(f"user{number}", attributes=before)
-        bound = mail.for_incarnation(account.account_id, account.incarnation)
-        assert await update_conditionally(bound, account.account_id, after) == after
+        options = {"incarnation": account.incarnation}
+        assert await update_with_stub(site, account, after, write_options=options) == after
 
 
 async def test_full_maps_stop_neither_a_gateway_nor_a_rename(site):
