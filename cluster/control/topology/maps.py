@@ -240,8 +240,10 @@ class ClusterMaps:
         self._saved_map = cluster_map
 
     def is_saved_map_intact(self) -> bool:
-        if self._file is None or self._saved_map is None:
+        if self._file is None:
             return True
+        if self._saved_map is None and not file_status.exists(self._file):
+            return True  # A new node has yet to save its first map.
         try:
             with self._file_lock:
                 mapfile.load(self._file, sealed=True)
