@@ -87,7 +87,7 @@ def create_environment(versions: str) -> Path:
     resolution = "lowest-direct" if versions == "lowest" else "highest"
     requirements = *list_runtime_requirements(), *list_locked_test_tools()
     run_uv(*install, "--resolution", resolution, *requirements)
-    if versions == "newest":
+    if versions != "lowest":
         # The constraints keep a test tool from holding back a runtime dependency.
         constraints = environment / "constraints.txt"
         constraints.write_bytes(subprocess.check_output([python, "-m", "pip", "freeze"]))
