@@ -8,6 +8,8 @@ from typing import Final
 # The context excludes the parts of an IP address or of a version number.
 _STATUS_CODE: Final = re.compile(r"(?<![\w.])[245]\.[0-7]\.[0-9]{1,3}(?!\.?[0-9])")
 _REPLY_CODE: Final = re.compile(r"(?<![\w./-])([45])[0-7][0-9](?=[ ,:]|-[^0-9])")
+# Each line of a reply repeats its codes, which can therefore interrupt a phrase.
+_LINE_PREFIX: Final = re.compile(r"\b[45][0-9]{2}[ -][45]\.[0-7]\.[0-9]{1,3} ")
 # A word within a URL, an address or a host name is no reason.
 _NAME: Final = re.compile(r"https?://\S++|(?<![\w+-])[\w+-]++(?:[.@][\w+-]++)+")
 _MAILBOX_FULL: Final = re.compile(
@@ -21,13 +23,22 @@ _MAILBOX_FULL: Final = re.compile(
 # Each match of that pattern has one of these words, which are much faster to find.
 _MAILBOX_FULL_WORDS: Final = ("quota", "full", "space", "storage", "exceed", "reached", "many")
 _SENDING_QUOTA: Final = re.compile(r"\b(?:send(?:ing|er)|relay|hourly|daily) (?:\w++ )?quota")
+# Gmail reports a recipient's rate limit as 5.2.1, and a sender's as 5.4.5 or 5.7.x.
+_RATE_LIMIT: Final = re.compile(
+    r"\bat a rate\b|\brate[ -]?limit|\brate (?:\w++ )?exceeded|\bthrottl(?:ed|ing)\b"
+    r"|\b(?:mail|messages|sending) too (?:quickly|fast)"
+    r"|\btoo many (?:concurrent )?(?:messages|e?mails|connections)"
+    r"|\b(?:hourly|daily|per[ -](?:minute|hour|day)) (?:\w++ ){0,2}(?:limit|quota)"
+    r"|\b(?:messages|e?mails) per (?:minute|hour|day)"
+)
+_RATE_LIMIT_WORDS: Final = ("rate", "throttl", "too ", "limit", "quota", " per ")
 _EXPIRED: Final = re.compile(
     r"retry time(?:out)? (?:exceeded|not reached)|in the queue too long"
     r"|(?:message|envelope|delivery time) (?:has )?expired|could not deliver for the last"
 )
 # These codes have the class 5 in practice, although the condition passes: a full mailbox, a full
-# mail system, congestion, and a message that has expired in a queue.
-_TRANSIENT_CONDITIONS: Final = ("5.2.2", "5.3.1", "5.4.5", "5.4.7")
+# mail system, congestion, a message that has expired in a queue, and Exchange's two hourly limits.
+_TRANSIENT_CONDITIONS: Final = ("5.2.2", "5.3.1", "5.4.5", "5.4.7", "5.2.121", "5.2.122")
 # These codes say that the mailbox or its domain does not exist, has moved or is disabled. RFC 7505
 # adds 5.1.10 for a domain that accepts no mail.
 _BAD_ADDRESS_CODES: Final = ("5.1.1", "5.1.2", "5.1.3", "5.1.6", "5.1.10", "5.2.1")
@@ -40,10 +51,10 @@ _BAD_ADDRESS: Final = re.compile(
     r"|host or domain name not found|5\.4\.4 invalid domain|does not accept mail \(nullmx\)"
     r"|mailbox (?:is )?disabled|user doesn't have an? \S+ account"
 )
-# Postfix refuses a sender in its reply to RCPT, and Gmail uses 5.2.1 for a rate limit.
+# Postfix refuses a sender in its reply to RCPT.
 _OTHER_CAUSE: Final = re.compile(
     r"\bsender(?:'s)? (?:address|domain|verif|rejected|denied|unknown)|\b(?:helo|ehlo) command"
-    r"|client host|in reply to mail from|after mail from|\bat a rate\b|rate limit"
+    r"|client host|in reply to mail from|after mail from"
     # Some servers report every refusal of RCPT as 5.1.1, and only the text has the cause.
     r"|\b(?:unknown|invalid|bad|no such) sender|\bfrom:? (?:address|header)|\breturn[- ]path"
     r"|\b(?:size|quota|too (?:large|big|many|fast)|content(?!-)|attachments?|virus"
@@ -61,7 +72,7 @@ def is_bad_address(status_code: str, diagnostic: str) -> bool:
     lowered = _normalize(diagnostic)
     if _OTHER_CAUSE.search(_NAME.sub("", lowered)) or _BLOCK_LIST.search(lowered):
         return False
-    if _is_mailbox_full(diagnostic):
+    if _has_transient_cause(diagnostic):
         return False
     # The code of the refusing server outweighs the code that the reporting server has chosen.
     if any(each not in _BAD_ADDRESS_CODES + _VAGUE_CODES for each in _list_codes(diagnostic)):
@@ -75,7 +86,7 @@ def is_permanent(status_code: str, diagnostic: str = "") -> bool:
     """Return whether the same mail would fail again later. A failure without a code would."""
     if status_code.startswith("4.") or status_code in _TRANSIENT_CONDITIONS:
         return False
-    return not _is_mailbox_full(diagnostic)
+    return not _has_transient_cause(diagnostic)
 
 
 def select_status_code(reported: str, diagnostic: str) -> str:
@@ -98,6 +109,18 @@ def select_status_code(reported: str, diagnostic: str) -> str:
     if _EXPIRED.search(_normalize(diagnostic)):
         return "4.4.7"
     return generic
+
+
+def _has_transient_cause(diagnostic: str) -> bool:
+    return _is_mailbox_full(diagnostic) or _is_rate_limited(diagnostic)
+
+
+def _is_rate_limited(diagnostic: str) -> bool:
+    lowered = _normalize(diagnostic)
+    if not any(each in lowered for each in _RATE_LIMIT_WORDS):
+        return False
+    text = _LINE_PREFIX.sub("", lowered)
+    return _RATE_LIMIT.search(_NAME.sub("", text)) is not None
 
 
 def _is_mailbox_full(diagnostic: str) -> bool:

@@ -7,6 +7,7 @@ import pytest
 from mailraft.accounts.submissions import evidence, reports
 from mailraft.accounts.submissions.records import RecipientRecord, RecipientState
 from mailraft.mime.delivery_reports import StatusNotification, parse_status_notification
+from mailraft.mime.status_codes import is_bad_address
 
 TEAM = "team@a.test"
 KIM = "kim@a.test"
@@ -92,6 +93,7 @@ def test_the_diagnostic_outweighs_the_code(diagnostic: str, expected: bool) -> N
         ("the inbox is currently full", False),
         ("mailbox size limit exceeded", False),
         ("message size limit exceeded", True),
+        ("too many unwanted messages came from your network", True),
         ("<quota@a.test> is unknown", True),
     ],
 )
@@ -100,6 +102,30 @@ def test_a_full_mailbox_is_temporary_with_any_code(diagnostic: str, is_permanent
     for code in ("5.1.1", "5.2.0", "5.2.3", "5.7.0"):
         status = RecipientRecord(KIM, RecipientState.FAILED, code, diagnostic)
         assert status.has_failed_permanently == is_permanent
+
+
+@pytest.mark.parametrize(
+    ("code", "diagnostic", "is_permanent"),
+    [
+        ("5.2.1", "The user is receiving mail at a\n rate that is too high", False),
+        ("5.2.1", "550-5.2.1 The user is receiving mail at 550-5.2.1 a rate that is high", False),
+        ("5.2.1", "The user is receiving mail too quickly", False),
+        ("5.2.122", "", False),
+        ("5.1.1", "Ratelimit reached", False),
+        ("5.1.1", "Deliveries are throttled", False),
+        ("5.7.1", "Daily sending quota exceeded", False),
+        ("5.7.0", "Too many concurrent connections", False),
+        ("5.0.0", "At most 50 messages per hour", False),
+        ("5.2.1", "The account is disabled", True),
+        ("5.1.1", "<rate-limit@a.test> is unknown", True),
+        ("5.4.4", "Host or domain name not found", True),
+    ],
+)
+def test_a_rate_limit_is_temporary(code: str, diagnostic: str, is_permanent: bool) -> None:
+    """It is no reason to suppress the address either."""
+    status = RecipientRecord(KIM, RecipientState.FAILED, code, diagnostic)
+    assert status.has_failed_permanently == is_permanent
+    assert is_bad_address(code, diagnostic) == is_permanent
 
 
 @pytest.mark.parametrize("field", ["Original-Rcpt-To", "--b\n\nReceived: by mx\nDelivered-To"])
