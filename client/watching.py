@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import threading
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -10,6 +11,8 @@ from contextlib import contextmanager
 from mailraft.router.core.watch import STALE_REASONS
 from mailraft.v1 import change_pb2, common_pb2, feed_pb2
 from mailraft.wire import errors
+
+log = logging.getLogger(__name__)
 
 PAUSE_FIRST_S = 0.1
 PAUSE_MAX_S = 5.0
@@ -115,6 +118,14 @@ class FeedProgress(_StreamBackoff):
         """Advance the cursor to that of a response that is passed to the caller."""
         self.request.cursor = response.cursor
         self._failures = 0
+        # A caller that was written before 0.9.0 does not read this field.
+        if self.request.filter.account_ids or self.request.filter.domains:
+            for deletion in response.account_deletions:
+                log.warning(
+                    "%s was renamed or deleted; only the events of submissions follow a renamed "
+                    "account, and new mail is reported only if the filter matches its new name",
+                    deletion.account_id,
+                )
 
     def record_failure(self, error: errors.MailraftError) -> None:
         if not self.request.cursor:  # A later start would silently omit the changes until then.

@@ -2,6 +2,9 @@
 
 The cursor is saved only after the webhook has accepted everything before it, so a restart misses no
 mail. It can repeat some, which the receiver recognizes by the field `id`.
+
+If the message can no longer be read, its subject and preview are empty, and the field `error` has
+the reason. ACCOUNT_NOT_FOUND can mean that the mail is in a renamed account, under another ID.
 """
 
 import argparse
@@ -32,27 +35,29 @@ def follow(mail: Client, url: SplitResult, cursor_file: Path) -> None:
 
 
 def announce(mail: Client, event: FeedEvent, url: SplitResult) -> None:
-    """Post a message until the webhook accepts it, unless the message has been deleted."""
+    """Post a message until the webhook accepts it."""
     while True:
         try:
             return post(url, describe(mail, event))
-        except (errors.MessageNotFoundError, errors.AccountNotFoundError):
-            return None
         except (OSError, HTTPException, errors.MailraftError) as error:
             log.warning("cannot post message %s; retrying: %s", event.message_id, error)
         time.sleep(RETRY_S)
 
 
 def describe(mail: Client, event: FeedEvent) -> dict[str, str]:
-    account = mail.for_incarnation(event.account_id, event.incarnation)
-    message = account.get_message(event.account_id, event.message_id, view=MessageView.FULL)
-    return {
-        "id": f"{event.account_id}/{event.incarnation}/{message.id}",
+    fields = {
+        "id": f"{event.account_id}/{event.incarnation}/{event.message_id}",
         "account_id": event.account_id,
-        "message_id": message.id,
-        "subject": message.derived.envelope.subject,
-        "preview": message.derived.preview,
+        "message_id": event.message_id,
     }
+    account = mail.for_incarnation(event.account_id, event.incarnation)
+    try:
+        message = account.get_message(event.account_id, event.message_id, view=MessageView.FULL)
+    except (errors.MessageNotFoundError, errors.AccountNotFoundError) as error:
+        log.warning("posting %s without its content: %s", fields["id"], error)
+        return fields | {"subject": "", "preview": "", "error": error.name}
+    derived = message.derived
+    return fields | {"subject": derived.envelope.subject, "preview": derived.preview}
 
 
 def post(url: SplitResult, event: dict[str, str]) -> None:

@@ -149,7 +149,8 @@ class ChangeCalls(ClientBase):
         An event must match every list that is not empty, where `account_ids` and `domains` count as
         one list. `partition_count` consumers, numbered by `partition`, share the accounts.
         What became of sent mail is reported only if `types` has SUBMISSION, or `causes` one of the
-        SUBMISSION_ causes. That requires feature level 7.
+        SUBMISSION_ causes. That requires feature level 7. Only these events follow a renamed
+        account. The deletion of the old account is in `events`, or else in `account_deletions`.
 
         Raises StateTooOldError if the caller must resynchronize, and BadFieldError for a damaged
         cursor or for that of another filter or partition. Requires feature level 6.

@@ -84,6 +84,7 @@ async function followNewMail() {
     for await (const response of api.watchFeed({ cursor, filter })) {
       if (!cursor) print("watching for new mail");
       for (const event of response.events) await announce(event);
+      if (response.accountDeletions?.length) throw new Error(`${accountId} was renamed or deleted.`);
       cursor = response.cursor;
     }
   }

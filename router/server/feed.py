@@ -117,6 +117,7 @@ class _FeedMerger:
             await self._receive(response)
             if (
                 response.events
+                or response.account_deletions
                 or self._is_delayed() != self._was_delayed
                 or time.monotonic() >= end_s
             ):
@@ -150,6 +151,7 @@ class _FeedMerger:
         self._interrupted_s.pop(slots, None)
         self._cursor.positions[slots] = outcome.position
         response.events.extend(outcome.events)
+        response.account_deletions.extend(outcome.account_deletions)
 
     def _open(self, slots: range) -> None:
         topology = self._dispatcher.table.topology

@@ -5,7 +5,12 @@ from __future__ import annotations
 import struct
 
 from mailraft.internal.v1.feed_pb2 import FeedRecord
-from mailraft.internal.v1.record_pb2 import AccountRecord, AccountTombstone
+from mailraft.internal.v1.record_pb2 import (
+    CHANGE_KIND_DESTROYED,
+    OBJECT_KIND_ACCOUNT,
+    AccountRecord,
+    AccountTombstone,
+)
 from mailraft.node.common.interfaces import View
 from mailraft.node.engine import keys
 from mailraft.node.mailstore import feed_records
@@ -88,10 +93,10 @@ class FeedReader:
     def has_more(self, view: View) -> bool:
         return self._sequence < feed_records.read_next_sequence(view)
 
-    def read_page(self, view: View) -> list[pb.FeedEvent]:
-        """Advance by a bounded number of records, and return their matching events."""
+    def read_page(self, view: View) -> pb.WatchFeedRangeResponse:
+        """Advance by a bounded number of records, and return their events and the new position."""
         self._check_retained(view)
-        events: list[pb.FeedEvent] = []
+        page = pb.WatchFeedRangeResponse()
         items = 0
         end = feed_records.read_next_sequence(view)
         for sequence, record in feed_records.scan(view, self._sequence, end):
@@ -101,14 +106,18 @@ class FeedReader:
                 converted = self._convert(view, record)
                 matching = list(filter(self._filter.matches_event, converted))
                 if matching and self._matches_account(record):
-                    events += matching
+                    page.events.extend(matching)
+                elif _is_account_deletion(record) and self._matches_account(record):
+                    # Otherwise a rename would look like an absence of mail.
+                    page.account_deletions.extend(converted)
                 items += len(converted) if record.submission_changes else 0
             items += bool(record.submission_changes)
             for each in record.objects[:]:
                 items += 1 + len(each.mailboxes) + len(each.removed_from)
             if items >= PAGE_ITEMS:
                 break
-        return events
+        page.position = self.encode_position()
+        return page
 
     def _may_match(self, record: FeedRecord) -> bool:
         return bool(record.rename_history) or self._filter.matches_account(record.account_id)
@@ -131,6 +140,13 @@ class FeedReader:
     def _check_retained(self, view: View) -> None:
         if self.has_more(view) and feed_records.read_time_ms(view, self._sequence) is None:
             raise feed.make_invalid_cursor_error("the changes after it have expired")
+
+
+def _is_account_deletion(record: FeedRecord) -> bool:
+    if len(record.objects) != 1:
+        return False
+    changed = record.objects[0]
+    return changed.object == OBJECT_KIND_ACCOUNT and changed.change == CHANGE_KIND_DESTROYED
 
 
 def _has_successor(view: View, record: FeedRecord) -> bool:

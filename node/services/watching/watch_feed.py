@@ -72,12 +72,10 @@ class FeedHandler:
                     yield pb.WatchFeedRangeResponse(position=reader.encode_position())
                     heartbeat_sent_s = call.node.now_s()
                 elif reader.has_more(replica.view):
-                    events = reader.read_page(replica.view)
+                    page = reader.read_page(replica.view)
                     pause_s = 0 if reader.has_more(replica.view) else BATCH_PAUSE_S
-                    if events:
-                        yield pb.WatchFeedRangeResponse(
-                            position=reader.encode_position(), events=events
-                        )
+                    if page.events or page.account_deletions:
+                        yield page
                     await asyncio.sleep(pause_s)
                 else:
                     await wait_for_wakeup(wakeup, CHECK_INTERVAL_S)

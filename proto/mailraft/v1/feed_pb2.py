@@ -28,7 +28,7 @@ from mailraft.v1 import options_pb2 as mailraft_dot_v1_dot_options__pb2
 from mailraft.v1 import submission_pb2 as mailraft_dot_v1_dot_submission__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x16mailraft/v1/feed.proto\x12\x0bmailraft.v1\x1a\x18mailraft/v1/change.proto\x1a\x18mailraft/v1/common.proto\x1a\x19mailraft/v1/options.proto\x1a\x1cmailraft/v1/submission.proto\"w\n\x10WatchFeedRequest\x12\x0e\n\x06\x63ursor\x18\x01 \x01(\t\x12\'\n\x06\x66ilter\x18\x02 \x01(\x0b\x32\x17.mailraft.v1.FeedFilter\x12\x17\n\x0fpartition_count\x18\x03 \x01(\r\x12\x11\n\tpartition\x18\x04 \x01(\r\"\xdd\x01\n\nFeedFilter\x12(\n\x06\x63\x61uses\x18\x01 \x03(\x0e\x32\x18.mailraft.v1.ChangeCause\x12&\n\x05kinds\x18\x02 \x03(\x0e\x32\x17.mailraft.v1.ChangeKind\x12&\n\x05types\x18\x03 \x03(\x0e\x32\x17.mailraft.v1.ObjectType\x12\x13\n\x0b\x61\x63\x63ount_ids\x18\x04 \x03(\t\x12\x0f\n\x07\x64omains\x18\x05 \x03(\t\x12/\n\rmailbox_roles\x18\x06 \x03(\x0e\x32\x18.mailraft.v1.MailboxRole\"\\\n\x11WatchFeedResponse\x12\x0e\n\x06\x63ursor\x18\x01 \x01(\t\x12&\n\x06\x65vents\x18\x02 \x03(\x0b\x32\x16.mailraft.v1.FeedEvent\x12\x0f\n\x07\x64\x65layed\x18\x03 \x01(\x08\"\x9d\x03\n\tFeedEvent\x12\x12\n\naccount_id\x18\x01 \x01(\t\x12%\n\x04type\x18\x02 \x01(\x0e\x32\x17.mailraft.v1.ObjectType\x12%\n\x04kind\x18\x03 \x01(\x0e\x32\x17.mailraft.v1.ChangeKind\x12\'\n\x05\x63\x61use\x18\x04 \x01(\x0e\x32\x18.mailraft.v1.ChangeCause\x12\x12\n\nmessage_id\x18\x05 \x01(\t\x12\x11\n\tthread_id\x18\x06 \x01(\t\x12+\n\tmailboxes\x18\x07 \x03(\x0b\x32\x18.mailraft.v1.FeedMailbox\x12.\n\x0cremoved_from\x18\x08 \x03(\x0b\x32\x18.mailraft.v1.FeedMailbox\x12\x0f\n\x07time_ms\x18\t \x01(\x03\x12\r\n\x05state\x18\n \x01(\t\x12\x13\n\x0bincarnation\x18\x0b \x01(\t\x12\x1a\n\x12previous_thread_id\x18\x0c \x01(\t\x12\x30\n\nsubmission\x18\r \x01(\x0b\x32\x1c.mailraft.v1.SubmissionEvent\"\xc2\x01\n\x0fSubmissionEvent\x12\x15\n\rsubmission_id\x18\x01 \x01(\t\x12\x38\n\x06labels\x18\x02 \x03(\x0b\x32(.mailraft.v1.SubmissionEvent.LabelsEntry\x12/\n\trecipient\x18\x03 \x01(\x0b\x32\x1c.mailraft.v1.RecipientStatus\x1a-\n\x0bLabelsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"I\n\x0b\x46\x65\x65\x64Mailbox\x12\x12\n\nmailbox_id\x18\x01 \x01(\t\x12&\n\x04role\x18\x02 \x01(\x0e\x32\x18.mailraft.v1.MailboxRole\"\xb8\x01\n\x15WatchFeedRangeRequest\x12\r\n\x05shard\x18\x01 \x01(\r\x12.\n\x0cread_options\x18\x02 \x01(\x0b\x32\x18.mailraft.v1.ReadOptions\x12\x12\n\nfirst_slot\x18\x03 \x01(\r\x12\x11\n\tlast_slot\x18\x04 \x01(\r\x12\x10\n\x08position\x18\x05 \x01(\x0c\x12\'\n\x06\x66ilter\x18\x06 \x01(\x0b\x32\x17.mailraft.v1.FeedFilter\"R\n\x16WatchFeedRangeResponse\x12\x10\n\x08position\x18\x01 \x01(\x0c\x12&\n\x06\x65vents\x18\x02 \x03(\x0b\x32\x16.mailraft.v1.FeedEvent2\xe4\x01\n\x0b\x46\x65\x65\x64Service\x12\x62\n\tWatchFeed\x12\x1d.mailraft.v1.WatchFeedRequest\x1a\x1e.mailraft.v1.WatchFeedResponse\"\x14\xaa\xaa\xd2\x1b\x0f\x08\n\x12\x04\x02\x03\x04\x05 \x01:\x01\x02@\x01\x30\x01\x12q\n\x0eWatchFeedRange\x12\".mailraft.v1.WatchFeedRangeRequest\x1a#.mailraft.v1.WatchFeedRangeResponse\"\x14\xaa\xaa\xd2\x1b\x0f\x08\x05\x12\x04\x02\x03\x04\x05 \x01:\x01\x02@\x01\x30\x01\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x16mailraft/v1/feed.proto\x12\x0bmailraft.v1\x1a\x18mailraft/v1/change.proto\x1a\x18mailraft/v1/common.proto\x1a\x19mailraft/v1/options.proto\x1a\x1cmailraft/v1/submission.proto\"w\n\x10WatchFeedRequest\x12\x0e\n\x06\x63ursor\x18\x01 \x01(\t\x12\'\n\x06\x66ilter\x18\x02 \x01(\x0b\x32\x17.mailraft.v1.FeedFilter\x12\x17\n\x0fpartition_count\x18\x03 \x01(\r\x12\x11\n\tpartition\x18\x04 \x01(\r\"\xdd\x01\n\nFeedFilter\x12(\n\x06\x63\x61uses\x18\x01 \x03(\x0e\x32\x18.mailraft.v1.ChangeCause\x12&\n\x05kinds\x18\x02 \x03(\x0e\x32\x17.mailraft.v1.ChangeKind\x12&\n\x05types\x18\x03 \x03(\x0e\x32\x17.mailraft.v1.ObjectType\x12\x13\n\x0b\x61\x63\x63ount_ids\x18\x04 \x03(\t\x12\x0f\n\x07\x64omains\x18\x05 \x03(\t\x12/\n\rmailbox_roles\x18\x06 \x03(\x0e\x32\x18.mailraft.v1.MailboxRole\"\x8f\x01\n\x11WatchFeedResponse\x12\x0e\n\x06\x63ursor\x18\x01 \x01(\t\x12&\n\x06\x65vents\x18\x02 \x03(\x0b\x32\x16.mailraft.v1.FeedEvent\x12\x0f\n\x07\x64\x65layed\x18\x03 \x01(\x08\x12\x31\n\x11\x61\x63\x63ount_deletions\x18\x04 \x03(\x0b\x32\x16.mailraft.v1.FeedEvent\"\x9d\x03\n\tFeedEvent\x12\x12\n\naccount_id\x18\x01 \x01(\t\x12%\n\x04type\x18\x02 \x01(\x0e\x32\x17.mailraft.v1.ObjectType\x12%\n\x04kind\x18\x03 \x01(\x0e\x32\x17.mailraft.v1.ChangeKind\x12\'\n\x05\x63\x61use\x18\x04 \x01(\x0e\x32\x18.mailraft.v1.ChangeCause\x12\x12\n\nmessage_id\x18\x05 \x01(\t\x12\x11\n\tthread_id\x18\x06 \x01(\t\x12+\n\tmailboxes\x18\x07 \x03(\x0b\x32\x18.mailraft.v1.FeedMailbox\x12.\n\x0cremoved_from\x18\x08 \x03(\x0b\x32\x18.mailraft.v1.FeedMailbox\x12\x0f\n\x07time_ms\x18\t \x01(\x03\x12\r\n\x05state\x18\n \x01(\t\x12\x13\n\x0bincarnation\x18\x0b \x01(\t\x12\x1a\n\x12previous_thread_id\x18\x0c \x01(\t\x12\x30\n\nsubmission\x18\r \x01(\x0b\x32\x1c.mailraft.v1.SubmissionEvent\"\xc2\x01\n\x0fSubmissionEvent\x12\x15\n\rsubmission_id\x18\x01 \x01(\t\x12\x38\n\x06labels\x18\x02 \x03(\x0b\x32(.mailraft.v1.SubmissionEvent.LabelsEntry\x12/\n\trecipient\x18\x03 \x01(\x0b\x32\x1c.mailraft.v1.RecipientStatus\x1a-\n\x0bLabelsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"I\n\x0b\x46\x65\x65\x64Mailbox\x12\x12\n\nmailbox_id\x18\x01 \x01(\t\x12&\n\x04role\x18\x02 \x01(\x0e\x32\x18.mailraft.v1.MailboxRole\"\xb8\x01\n\x15WatchFeedRangeRequest\x12\r\n\x05shard\x18\x01 \x01(\r\x12.\n\x0cread_options\x18\x02 \x01(\x0b\x32\x18.mailraft.v1.ReadOptions\x12\x12\n\nfirst_slot\x18\x03 \x01(\r\x12\x11\n\tlast_slot\x18\x04 \x01(\r\x12\x10\n\x08position\x18\x05 \x01(\x0c\x12\'\n\x06\x66ilter\x18\x06 \x01(\x0b\x32\x17.mailraft.v1.FeedFilter\"\x85\x01\n\x16WatchFeedRangeResponse\x12\x10\n\x08position\x18\x01 \x01(\x0c\x12&\n\x06\x65vents\x18\x02 \x03(\x0b\x32\x16.mailraft.v1.FeedEvent\x12\x31\n\x11\x61\x63\x63ount_deletions\x18\x03 \x03(\x0b\x32\x16.mailraft.v1.FeedEvent2\xe4\x01\n\x0b\x46\x65\x65\x64Service\x12\x62\n\tWatchFeed\x12\x1d.mailraft.v1.WatchFeedRequest\x1a\x1e.mailraft.v1.WatchFeedResponse\"\x14\xaa\xaa\xd2\x1b\x0f\x08\n\x12\x04\x02\x03\x04\x05 \x01:\x01\x02@\x01\x30\x01\x12q\n\x0eWatchFeedRange\x12\".mailraft.v1.WatchFeedRangeRequest\x1a#.mailraft.v1.WatchFeedRangeResponse\"\x14\xaa\xaa\xd2\x1b\x0f\x08\x05\x12\x04\x02\x03\x04\x05 \x01:\x01\x02@\x01\x30\x01\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -45,20 +45,20 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_WATCHFEEDREQUEST']._serialized_end=267
   _globals['_FEEDFILTER']._serialized_start=270
   _globals['_FEEDFILTER']._serialized_end=491
-  _globals['_WATCHFEEDRESPONSE']._serialized_start=493
-  _globals['_WATCHFEEDRESPONSE']._serialized_end=585
-  _globals['_FEEDEVENT']._serialized_start=588
-  _globals['_FEEDEVENT']._serialized_end=1001
-  _globals['_SUBMISSIONEVENT']._serialized_start=1004
-  _globals['_SUBMISSIONEVENT']._serialized_end=1198
-  _globals['_SUBMISSIONEVENT_LABELSENTRY']._serialized_start=1153
-  _globals['_SUBMISSIONEVENT_LABELSENTRY']._serialized_end=1198
-  _globals['_FEEDMAILBOX']._serialized_start=1200
-  _globals['_FEEDMAILBOX']._serialized_end=1273
-  _globals['_WATCHFEEDRANGEREQUEST']._serialized_start=1276
-  _globals['_WATCHFEEDRANGEREQUEST']._serialized_end=1460
-  _globals['_WATCHFEEDRANGERESPONSE']._serialized_start=1462
-  _globals['_WATCHFEEDRANGERESPONSE']._serialized_end=1544
-  _globals['_FEEDSERVICE']._serialized_start=1547
-  _globals['_FEEDSERVICE']._serialized_end=1775
+  _globals['_WATCHFEEDRESPONSE']._serialized_start=494
+  _globals['_WATCHFEEDRESPONSE']._serialized_end=637
+  _globals['_FEEDEVENT']._serialized_start=640
+  _globals['_FEEDEVENT']._serialized_end=1053
+  _globals['_SUBMISSIONEVENT']._serialized_start=1056
+  _globals['_SUBMISSIONEVENT']._serialized_end=1250
+  _globals['_SUBMISSIONEVENT_LABELSENTRY']._serialized_start=1205
+  _globals['_SUBMISSIONEVENT_LABELSENTRY']._serialized_end=1250
+  _globals['_FEEDMAILBOX']._serialized_start=1252
+  _globals['_FEEDMAILBOX']._serialized_end=1325
+  _globals['_WATCHFEEDRANGEREQUEST']._serialized_start=1328
+  _globals['_WATCHFEEDRANGEREQUEST']._serialized_end=1512
+  _globals['_WATCHFEEDRANGERESPONSE']._serialized_start=1515
+  _globals['_WATCHFEEDRANGERESPONSE']._serialized_end=1648
+  _globals['_FEEDSERVICE']._serialized_start=1651
+  _globals['_FEEDSERVICE']._serialized_end=1879
 # @@protoc_insertion_point(module_scope)

@@ -87,7 +87,7 @@ class FeedFilter(_message.Message):
 
     @_builtins.property
     def account_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """Exact account IDs. Aliases are not resolved."""
+        """Exact account IDs. Aliases are not resolved. See WatchFeedResponse.account_deletions for renames."""
 
     @_builtins.property
     def domains(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
@@ -126,6 +126,7 @@ class WatchFeedResponse(_message.Message):
     CURSOR_FIELD_NUMBER: _builtins.int
     EVENTS_FIELD_NUMBER: _builtins.int
     DELAYED_FIELD_NUMBER: _builtins.int
+    ACCOUNT_DELETIONS_FIELD_NUMBER: _builtins.int
     cursor: _builtins.str
     """Resumes the feed after this response. It is opaque ASCII of about 35 characters per shard."""
     delayed: _builtins.bool
@@ -134,16 +135,24 @@ class WatchFeedResponse(_message.Message):
     """
     @_builtins.property
     def events(self) -> _containers.RepeatedCompositeFieldContainer[Global___FeedEvent]: ...
+    @_builtins.property
+    def account_deletions(self) -> _containers.RepeatedCompositeFieldContainer[Global___FeedEvent]:
+        """The deletions of matching accounts that the rest of the filter excludes from `events`. A rename
+        deletes the old account, and the events of messages do not follow it to the new name. Servers
+        before 0.9.0 leave this field empty.
+        """
+
     def __init__(
         self,
         *,
         cursor: _builtins.str = ...,
         events: _abc.Iterable[Global___FeedEvent] | None = ...,
         delayed: _builtins.bool = ...,
+        account_deletions: _abc.Iterable[Global___FeedEvent] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cursor", b"cursor", "delayed", b"delayed", "events", b"events"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["account_deletions", b"account_deletions", "cursor", b"cursor", "delayed", b"delayed", "events", b"events"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -353,19 +362,25 @@ class WatchFeedRangeResponse(_message.Message):
 
     POSITION_FIELD_NUMBER: _builtins.int
     EVENTS_FIELD_NUMBER: _builtins.int
+    ACCOUNT_DELETIONS_FIELD_NUMBER: _builtins.int
     position: _builtins.bytes
     """An opaque value that resumes the stream after this response."""
     @_builtins.property
     def events(self) -> _containers.RepeatedCompositeFieldContainer[Global___FeedEvent]: ...
+    @_builtins.property
+    def account_deletions(self) -> _containers.RepeatedCompositeFieldContainer[Global___FeedEvent]:
+        """See WatchFeedResponse.account_deletions."""
+
     def __init__(
         self,
         *,
         position: _builtins.bytes = ...,
         events: _abc.Iterable[Global___FeedEvent] | None = ...,
+        account_deletions: _abc.Iterable[Global___FeedEvent] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["events", b"events", "position", b"position"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["account_deletions", b"account_deletions", "events", b"events", "position", b"position"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

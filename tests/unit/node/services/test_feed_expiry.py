@@ -39,7 +39,7 @@ def test_old_mail_is_expired(rule, other_mailboxes, kind):
         shard.propose(Proposal(Command(time_ms=shard.now_ms, expire_messages=action)))
     else:
         shard.run_maintenance()
-    [event] = reader.read_page(shard.view)
+    [event] = reader.read_page(shard.view).events
     assert event.kind == kind
     assert event.cause == ChangeCause.EXPIRED
     assert [each.role for each in event.removed_from] == [MailboxRole.TRASH]

@@ -38,7 +38,7 @@ def open_reader(shard, position=b"", history=0):
 
 def read_names(shard, reader):
     """Return the accounts on the next page."""
-    return [each.account_id for each in reader.read_page(shard.view)]
+    return [each.account_id for each in reader.read_page(shard.view).events]
 
 
 def test_a_shard_without_a_consumer_records_nothing():
