@@ -16,6 +16,8 @@ log = logging.getLogger(__name__)
 
 PAUSE_FIRST_S = 0.1
 PAUSE_MAX_S = 5.0
+# Together with the wait for a heartbeat, this stays within the ten seconds for reporting an outage.
+FEED_RESUME_TIMEOUT_S = 3.0
 
 
 class WatchList:
@@ -108,15 +110,25 @@ class FeedProgress(_StreamBackoff):
     def __init__(self, request: feed_pb2.WatchFeedRequest) -> None:
         super().__init__()
         self.request = request
+        self.has_failed_to_resume = False
+        self._is_open = False
+        self._is_delay_reported = False
 
     @property
-    def is_delayed(self) -> bool:
-        """Whether an attempt to reopen the stream has failed."""
-        return self._failures > 1
+    def start_timeout_s(self) -> float | None:
+        """The longest wait for the first response of the next stream, or None for its deadline.
+
+        Once the caller knows of the delay, a stream gets enough time to try every node.
+        """
+        if self._is_delay_reported or not self.request.cursor:
+            return None
+        return FEED_RESUME_TIMEOUT_S
 
     def process(self, response: feed_pb2.WatchFeedResponse) -> None:
         """Advance the cursor to that of a response that is passed to the caller."""
         self.request.cursor = response.cursor
+        self._is_open = True
+        self._is_delay_reported = response.delayed
         self._failures = 0
         # A caller that was written before 0.9.0 does not read this field.
         if self.request.filter.account_ids or self.request.filter.domains:
@@ -131,6 +143,9 @@ class FeedProgress(_StreamBackoff):
         if not self.request.cursor:  # A later start would silently omit the changes until then.
             raise error
         super().record_failure(error)
+        self.has_failed_to_resume = not self._is_open
+        self._is_delay_reported |= self.has_failed_to_resume
+        self._is_open = False
 
     def record_end(self) -> None:
         """Record that a stream ended without an error, which also increases the backoff."""

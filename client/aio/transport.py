@@ -70,12 +70,15 @@ class Transport:
         """Return a context in which a wait raises FailedPreconditionError if the client closes."""
         return InterruptibleWait(self._waiting, 0.0, self._loop)
 
-    async def stream(self, request: Any, deadline_s: float) -> AsyncGenerator[Any, None]:
+    async def stream(
+        self, request: Any, deadline_s: float, start_timeout_s: float | None = None
+    ) -> AsyncGenerator[Any, None]:
         """Yield the responses of a server-streaming call, retrying only before the first one."""
         end_s = time.monotonic() + deadline_s
         with self.abort_on_close():
             dispatcher = await self.connect(end_s)
-        async with aclosing(dispatcher.stream(get_method(request), request, end_s)) as parts:
+        stream = dispatcher.stream(get_method(request), request, end_s, start_timeout_s)
+        async with aclosing(stream) as parts:
             while (part := await self._read_next(parts)) is not None:
                 yield part
 

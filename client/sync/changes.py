@@ -24,7 +24,7 @@ from mailraft.client.watching import (
 from mailraft.v1 import change_pb2, common_pb2, feed_pb2
 from mailraft.wire import errors, feature_levels
 
-# The feed is reopened after this time, which bounds how long an outage can go unreported.
+# The feed is reopened after this time, which is also how often a lasting outage is reported.
 _FEED_DEADLINE_S = 30.0
 
 
@@ -176,7 +176,9 @@ class ChangeCalls(ClientBase):
         while True:
             try:
                 self._require_feature_level(feature_levels.FEED, {})
-                stream = self._transport.stream(progress.request, _FEED_DEADLINE_S)
+                stream = self._transport.stream(
+                    progress.request, _FEED_DEADLINE_S, progress.start_timeout_s
+                )
                 with closing(stream) as responses:
                     for response in responses:
                         progress.process(response)
@@ -186,7 +188,7 @@ class ChangeCalls(ClientBase):
                 progress.record_end()
             except errors.MailraftError as error:
                 progress.record_failure(error)
-            if progress.is_delayed:
+            if progress.has_failed_to_resume:
                 yield feed_pb2.WatchFeedResponse(cursor=progress.request.cursor, delayed=True)
             self._transport.pause(progress.compute_pause_s())
 

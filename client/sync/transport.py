@@ -71,10 +71,12 @@ class Transport:
         """Return an empty context, because closing the channels already ends a blocking call."""
         return _NO_CONTEXT
 
-    def stream(self, request: Any, deadline_s: float) -> Generator[Any, None, None]:
+    def stream(
+        self, request: Any, deadline_s: float, start_timeout_s: float | None = None
+    ) -> Generator[Any, None, None]:
         """Yield the responses of a server-streaming call, retrying only before the first one."""
         end_s = time.monotonic() + deadline_s
-        yield from self.dispatcher.stream(get_method(request), request, end_s)
+        yield from self.dispatcher.stream(get_method(request), request, end_s, start_timeout_s)
 
     def watch(
         self, progress: AccountWatchProgress

@@ -254,12 +254,17 @@ class Dispatcher:
             raise make_commit_unknown(error, getattr(request, "request_id", b"")) from None
 
     async def stream(
-        self, method: ApiMethod, request: Message, deadline_s: float | None = None
+        self,
+        method: ApiMethod,
+        request: Message,
+        deadline_s: float | None = None,
+        start_timeout_s: float | None = None,
     ) -> AsyncGenerator[Message, None]:
         """Yield the responses of a server-streaming call.
 
         Another node is tried only before the first response. If the stream breaks later,
         UnavailableError is raised and the caller must resume from its own position.
+        `start_timeout_s` limits the wait for the first response, over all attempts.
         """
         nodes = self.nodes
         if isinstance(request, cluster_pb2.WatchClusterMapRequest):
@@ -268,6 +273,8 @@ class Dispatcher:
                 yield update
                 await nodes.wait_for_change(version, local_map.HEARTBEAT_S)
         end_s = deadline_s or time.monotonic() + STREAM_START_S
+        if start_timeout_s is not None:
+            end_s = min(end_s, time.monotonic() + start_timeout_s)
         start = partial(self._start_stream, method, deadline_s)
         is_fallback = False
         if self._direct and default_reads.may_fall_back(self.table.topology, method, request):

@@ -79,14 +79,24 @@ class BlockingDispatcher:
                 listing.record_failure(error)
         return listing.page
 
-    def stream(self, method: ApiMethod, request: Any, end_s: float) -> Generator[Any, None, None]:
-        """Yield the responses of a server-streaming call, retrying only before the first one."""
+    def stream(
+        self, method: ApiMethod, request: Any, end_s: float, start_timeout_s: float | None = None
+    ) -> Generator[Any, None, None]:
+        """Yield the responses of a server-streaming call, retrying only before the first one.
+
+        `start_timeout_s` limits the wait for the first response, over all attempts.
+        """
         nodes = self.nodes
+        start_end_s = end_s
+        if start_timeout_s is not None:
+            start_end_s = min(end_s, time.monotonic() + start_timeout_s)
 
         def start(attempt: AttemptPlan) -> tuple[str, TimedStream, Any]:
             address, remaining_s = attempt.endpoint.address, max(0.001, end_s - time.monotonic())
             responses = TimedStream(nodes.invoke(address, method, request, remaining_s))
             limit_s = silence.get_start_limit_s(nodes.balancer, method, request)
+            if start_timeout_s is not None:
+                limit_s = min(limit_s or start_timeout_s, start_end_s - time.monotonic())
             try:
                 return address, responses, responses.read(limit_s)
             except TimeoutError:
@@ -96,7 +106,9 @@ class BlockingDispatcher:
 
         destination = self._prepare(method, request)
         get_account = partial(get_routed_account, method, request)
-        call = RoutedCall(nodes.balancer, destination, end_s, stream=True, get_account=get_account)
+        call = RoutedCall(
+            nodes.balancer, destination, start_end_s, stream=True, get_account=get_account
+        )
         address, responses, response = self.run(call, start)
         try:
             while response is not None:

@@ -1,17 +1,19 @@
 """The events, causes, filters and scopes of WatchFeed, through a node and a router."""
 
 import asyncio
-from contextlib import aclosing
+from contextlib import AsyncExitStack, aclosing
+from functools import partial
 from unittest import mock
 
 import pytest
 
 from api_site import run_api_site
 from mailraft.accounts.renaming.account import rename_account
-from mailraft.client import ChangeCause, ChangeKind, NewMessage, ObjectType, errors
+from mailraft.client import ChangeCause, ChangeKind, Client, NewMessage, ObjectType, errors
 from mailraft.cluster.ops.certs import authority
 from mailraft.node.mailstore.splits import ownership
 from mailraft.node.replica.shard import Replica
+from mailraft.router.server.feed import _FeedMerger
 from mailraft.v1.common_pb2 import MAILBOX_ROLE_DRAFTS, MAILBOX_ROLE_INBOX
 from mailraft.v1.feed_pb2 import WatchFeedRangeRequest, WatchFeedResponse
 from mailraft.wire.server.access import Role
@@ -217,7 +219,7 @@ async def test_the_client_resumes_and_reports_an_outage(site, monkeypatch):
     mail = site.connect()
     requested = []
 
-    async def stream(request, _deadline_s):
+    async def stream(request, _deadline_s, _start_timeout_s):
         requested.append(request.cursor)
         if len(requested) == 1:
             yield WatchFeedResponse(cursor="first")
@@ -230,3 +232,30 @@ async def test_the_client_resumes_and_reports_an_outage(site, monkeypatch):
     assert requested == ["", "first"]
     with pytest.raises(errors.ShuttingDownError):
         await read_cursor(mail)
+
+
+@pytest.mark.parametrize("is_blocking", [False, pytest.param(True, marks=pytest.mark.slow)])
+async def test_the_client_reports_servers_that_do_not_resume(site, monkeypatch, is_blocking):
+    """The report does not wait for the stream's deadline, and no event is lost after it."""
+    monkeypatch.setattr("mailraft.client.watching.FEED_RESUME_TIMEOUT_S", 0.05)
+    for package in ("aio", "sync"):
+        monkeypatch.setattr(f"mailraft.client.{package}.changes._FEED_DEADLINE_S", 600)
+    mail = site.connect()
+    async with AsyncExitStack() as stack:
+        if is_blocking:
+            blocking = stack.enter_context(
+                Client(site.addresses["node"], certs=site.certs, name="admin")
+            )
+            read = partial(asyncio.to_thread, next, blocking.watch_feed())
+        else:
+            responses = await stack.enter_async_context(aclosing(mail.watch_feed()))
+            read = partial(anext, responses)
+        with mock.patch.object(_FeedMerger, "read_response", side_effect=errors.ShuttingDownError):
+            first = await read()
+            with mock.patch.object(_FeedMerger, "start", side_effect=asyncio.Event().wait):
+                report = await asyncio.wait_for(read(), 20)
+        assert report == WatchFeedResponse(cursor=first.cursor, delayed=True)
+        await mail.deliver(RAW, to=[ANN])
+        while not (response := await read()).events:
+            pass
+        assert not response.delayed
