@@ -49,6 +49,9 @@ class OutageWatcher(Protocol):
     def account_unreachable(self) -> None:
         """Handle an outage of the watch. This is called repeatedly while the outage lasts."""
 
+    def account_recovered(self) -> None:
+        """Handle the end of an outage, which causes no event unless the account has changed."""
+
 
 class AccountWatchRegistry:
     """Watches the accounts of all connections of a gateway with a single watch stream.
@@ -62,6 +65,7 @@ class AccountWatchRegistry:
             str, dict[str, set[AccountWatcher]]
         ] = {}  # By account and incarnation.
         self._accounts = WatchList()
+        self._unreachable: set[str] = set()
         self._tasks: list[asyncio.Task[None]] = []
         self._verifying: dict[tuple[str, str], asyncio.Task[None]] = {}
         self._listeners: list[Callable[[change_pb2.WatchResponse], None]] = []
@@ -119,15 +123,22 @@ class AccountWatchRegistry:
         )
 
     async def _report_outages(self) -> None:
-        interrupted = self._accounts.interrupted
-        if not interrupted:
-            return
-        unreachable = await find_unreachable(self._mail, interrupted)
-        for account in unreachable & self._accounts.interrupted:
+        unreachable: set[str] = set()
+        if interrupted := self._accounts.interrupted:
+            unreachable = await find_unreachable(self._mail, interrupted)
+            unreachable &= self._accounts.interrupted
+        for watcher in self._find_outage_watchers(self._unreachable - unreachable):
+            watcher.account_recovered()
+        self._unreachable = unreachable
+        for watcher in self._find_outage_watchers(unreachable):
+            watcher.account_unreachable()
+
+    def _find_outage_watchers(self, accounts: Collection[str]) -> Iterator[OutageWatcher]:
+        for account in accounts:
             for watchers in self._watchers.get(account, {}).values():
                 for watcher in watchers:
                     if isinstance(watcher, OutageWatcher):
-                        watcher.account_unreachable()
+                        yield watcher
 
     async def _run_watch(self) -> None:
         for account in self._watchers:  # The previous stream may have dropped some of them.

@@ -213,6 +213,12 @@ class ImapConnection(MailboxSession):
         """Close the connection with BYE because its account was deleted."""
         self.end(ACCOUNT_DELETED)
 
+    def account_unreachable(self) -> None:
+        self.mail_watch.handle_own_outage()
+
+    def account_recovered(self) -> None:
+        self.mail_watch.handle_own_recovery()
+
     def end(self, reason: str) -> None:
         """Close the connection with a BYE response that gives the reason.
 
@@ -282,8 +288,10 @@ class ImapConnection(MailboxSession):
                 if self._end_reason:
                     raise ByeError(self._end_reason)
                 if self.mail_watch.take_outage_warning():
-                    # After BYE, all clients would log in again at once, during the outage.
                     self.out.write_untagged("NO [UNAVAILABLE] New mail cannot be reported for now")
+                elif self.mail_watch.must_disconnect:
+                    # Clients ignore the warning, and another gateway may reach the account.
+                    raise ByeError("New mail cannot be reported, please reconnect", "UNAVAILABLE")
                 elif self.changed.is_set():
                     await self._send_unsolicited(idling)
                 elif not input_task.done():

@@ -6,7 +6,7 @@ Any other connection reads the changes with its next command, so its mail is not
 from __future__ import annotations
 
 import asyncio
-import math
+import random
 import time
 from collections.abc import Collection
 from contextlib import ExitStack
@@ -18,7 +18,8 @@ from mailraft.wire import tokens
 
 # Clients leave IDLE for a few commands at a time, which cost less than subscribing again.
 PAUSED_EVENTS_MAX: Final = 8
-OUTAGE_WARNING_INTERVAL_S: Final = 60.0
+# Each connection draws its time from this range, so that the clients do not all log in at once.
+OUTAGE_GRACE_RANGE_S = (30.0, 60.0)
 
 
 class _MailSubscription(ExitStack):
@@ -30,6 +31,7 @@ class _MailSubscription(ExitStack):
 
     def __init__(self, watch: MailWatch) -> None:
         super().__init__()
+        self.is_outage_reported = False
         self._watch = watch
         self._own_modseqs = range(0)  # This is the last run of consecutive ones.
         self._examined_modseq = 0
@@ -55,7 +57,10 @@ class _MailSubscription(ExitStack):
         self._watch.handle_event()
 
     def account_unreachable(self) -> None:
-        self._watch.handle_outage()
+        self._watch.handle_outage(self)
+
+    def account_recovered(self) -> None:
+        self.is_outage_reported = False
 
     def take_change(self) -> bool:
         """Return whether another client may have changed the account since the previous call."""
@@ -82,7 +87,14 @@ class MailWatch:
         self._is_paused = True
         self._paused_events = 0
         self._is_warning_due = False
-        self._warned_s = -math.inf
+        self._disconnect_s: float | None = None
+
+    @property
+    def must_disconnect(self) -> bool:
+        """Whether the user's own account has stayed unreachable for too long after a warning."""
+        if self._disconnect_s is None or not self._has_reported_outage():
+            return False
+        return time.monotonic() >= self._disconnect_s
 
     def resume(self, keys: Collection[AccountKey]) -> None:
         """Watch exactly these accounts, and set the event if they may have changed in the pause."""
@@ -119,18 +131,37 @@ class MailWatch:
         if self._paused_events >= PAUSED_EVENTS_MAX:
             self.close()
 
-    def handle_outage(self) -> None:
-        """Wake a waiting connection for a warning, unless it has had one recently."""
-        if not self._is_paused and time.monotonic() - self._warned_s >= OUTAGE_WARNING_INTERVAL_S:
-            self._warned_s = time.monotonic()
+    def handle_outage(self, subscription: _MailSubscription) -> None:
+        """Wake a waiting connection for a warning, once in each outage of a watched account."""
+        if not self._is_paused and not subscription.is_outage_reported:
+            subscription.is_outage_reported = True
             self._is_warning_due = True
             self._changed.set()
+
+    def handle_own_outage(self) -> None:
+        """Start the grace period of a warned connection, and wake the connection at its end.
+
+        Only the user's own account counts, because the outage of a shared one must end no session.
+        """
+        if self._is_paused or not self._has_reported_outage():
+            return
+        if self._disconnect_s is None:
+            self._disconnect_s = time.monotonic() + random.uniform(*OUTAGE_GRACE_RANGE_S)
+        if self.must_disconnect:
+            self._changed.set()
+
+    def handle_own_recovery(self) -> None:
+        """Cancel the grace period, because the user's own account is reachable again."""
+        self._disconnect_s = None
 
     def take_outage_warning(self) -> bool:
         """Return whether the client must now be told that changes cannot be reported."""
         is_due = self._is_warning_due
         self._is_warning_due = False
         return is_due
+
+    def _has_reported_outage(self) -> bool:
+        return any(each.is_outage_reported for each in self._subscriptions.values())
 
     def _examine_events(self) -> None:
         for subscription in self._subscriptions.values():

@@ -27,7 +27,7 @@ from mailraft.gateway.jmap.methods.email_ids import list_mailbox_ids
 from mailraft.gateway.jmap.methods.mailboxes import MailboxType
 from mailraft.gateway.jmap.methods.quotas import QuotaType
 from mailraft.v1 import change_pb2, common_pb2, mailbox_pb2, message_pb2, message_service_pb2
-from mailraft.wire.documents import IDENTITIES, SHARE_POINTERS, get_kind
+from mailraft.wire.documents import IDENTITIES, SHARE_POINTERS, SHARE_VIEWS, get_kind
 from mailraft.wire.limits import MESSAGES_PER_COMMAND_MAX, PAGE_SIZE_MAX
 
 _RETRY_S: Final = 2.0
@@ -53,7 +53,7 @@ _TYPES_WITH_DIGEST: Final[Mapping[str, Callable[[MethodCall], LoggedType]]] = {
     "Identity": identities.IdentityType,
 }
 _AUTHORED_ROLES: Final = (common_pb2.MAILBOX_ROLE_DRAFTS, common_pb2.MAILBOX_ROLE_SENT)
-_SHARES: Final = "shares"  # Among the changed types, this stands for the pointers to shares.
+_SHARES: Final = "shares"  # Among the changed types, this stands for the records of shares.
 
 ChangedStates: TypeAlias = dict[str, dict[str, str]]  # The keys are an account ID and a type.
 
@@ -68,6 +68,8 @@ class AccountPosition(NamedTuple):
 
     token: str = ""
     quota_state: str = ""
+    # This covers the rights and subscriptions of a delegate, which change no mailbox.
+    share_digest: str = ""
 
 
 class _AccountSignal:
@@ -89,6 +91,9 @@ class _AccountSignal:
 
     def account_unreachable(self) -> None:
         self._on_outage()
+
+    def account_recovered(self) -> None:
+        """Do nothing, because the resumed watch reports the changes of the meantime."""
 
 
 class ChangeFollower:
@@ -208,6 +213,9 @@ class ChangeFollower:
             async with asyncio.timeout(_ACCOUNT_TIMEOUT_S):
                 if user.own.name in names or any(map(is_group_account, names)):
                     await user.read_shares()
+                    # A membership or a subscription causes no event in the shared account.
+                    if shared := user.accounts.keys() - {user.own.id}:
+                        self._mark(*shared)
                 else:
                     await user.read_grants(names)
         # Another stream of the same login may have found the share first.
@@ -255,10 +263,14 @@ class ChangeFollower:
         token, changed = await _list_changed_types(account, known.token, types)
         if entry.is_personal and _SHARES in changed:
             self._mark_source(entry.name)
-        allowed = {each for each in types if _CAPABILITIES[each] in entry.capabilities}
-        states = dict.fromkeys(sorted(changed & allowed), token)
         call = MethodCall(self._context, {})
         call.account = account
+        share_digest = await _read_share_digest(call)
+        # A stored position has no digest, so any change since then may have been one of rights.
+        if share_digest != known.share_digest and (known.share_digest or token != known.token):
+            changed.update(_TYPES_WITH_DIGEST)
+        allowed = {each for each in types if _CAPABILITIES[each] in entry.capabilities}
+        states = dict.fromkeys(sorted(changed & allowed), token)
         for name in states.keys() & _TYPES_WITH_DIGEST:
             history = await _TYPES_WITH_DIGEST[name](call).open_history()
             states[name] = history.format_state(token)
@@ -267,8 +279,17 @@ class ChangeFollower:
             quota_state, _ = await QuotaType(call).read(None, ())
             if quota_state != known.quota_state:
                 states["Quota"] = quota_state
-        self.positions[entry.id] = AccountPosition(token, quota_state)
+        self.positions[entry.id] = AccountPosition(token, quota_state, share_digest)
         return states
+
+
+async def _read_share_digest(call: MethodCall) -> str:
+    """Return a digest of the user's rights and subscriptions in a shared account, or else ""."""
+    entry = call.account.entry
+    if entry.is_personal:
+        return ""
+    history = await MailboxType(call).open_history()
+    return hash_json([history.digest, entry.send_as])
 
 
 async def _list_changed_types(
@@ -293,7 +314,7 @@ async def _list_changed_types(
         if changes.type == common_pb2.OBJECT_TYPE_DOCUMENT:
             for name in (*changes.created, *changes.updated, *changes.destroyed):
                 changed.update(e for key, e in _DOCUMENT_TYPES.items() if name.startswith(key))
-                if get_kind(name) is SHARE_POINTERS:
+                if get_kind(name) in (SHARE_POINTERS, SHARE_VIEWS):
                     changed.add(_SHARES)
         else:
             changed.add(_OBJECT_TYPES[changes.type])

@@ -135,7 +135,8 @@ class SubscriptionClaim:
         self._renewal_due_s = time.monotonic() + CLAIM_S * random.uniform(0.6, 0.8)
 
     async def _save(self, record: SubscriptionRecord, due_time_ms: int) -> None:
-        positions = {key: list(each) for key, each in self._pushed.items()}
+        # Gateways of release 0.8.0 cannot read a position with more elements.
+        positions = {key: [each.token, each.quota_state] for key, each in self._pushed.items()}
         await self._store.update(
             replace(record, claim=self._claim, positions=positions, due_time_ms=due_time_ms)
         )

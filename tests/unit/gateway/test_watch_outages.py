@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+from unittest import mock
+
 import aiohttp
 import pytest
 
 from imap_client import connect_client
 from imap_gateway import PASSWORD
 from jmap_site import OPTIONS, format_basic
+from mailraft.client import WatchList
 from mailraft.gateway.common import watch_outages, watching
+from mailraft.gateway.imap import mail_watch
 from mailraft.node.services import staleness
 from mailraft.passwords.hashes import hash_password
 from three_nodes import deliver, run_three_nodes, wait_until
@@ -53,3 +57,30 @@ async def test_waiting_clients_learn_of_an_outage(tmp_path, monkeypatch):
             await wait_until(lambda: nodes.leader != 0)
             await deliver(mail, 1)
             assert await imap.read_line() == "* 2 EXISTS"
+
+
+async def test_idle_is_warned_again_and_then_disconnected(tmp_path, monkeypatch):
+    """A recovery without new mail ends the first outage, and the second one ends the session."""
+    monkeypatch.setattr(watching, "OUTAGE_CHECK_S", 0.01)
+    monkeypatch.setattr(
+        watching, "find_unreachable", mock.AsyncMock(side_effect=lambda _, accounts: set(accounts))
+    )
+    outage = mock.patch.object(WatchList, "interrupted", frozenset({"alice"}))
+    report = watching.AccountWatchRegistry._report_outages
+    spy = mock.create_autospec(report, side_effect=report)
+    monkeypatch.setattr(watching.AccountWatchRegistry, "_report_outages", spy)
+    async with run_three_nodes(tmp_path, 1) as nodes:
+        await nodes.connect().set_password("alice", hash_password(PASSWORD))
+        gateway = await nodes.start_gateway("imap", plain_login=True)
+        async with connect_client(gateway.ports["imap"]) as imap:
+            await imap.ok("SELECT INBOX")
+            imap.send("i IDLE\r\n")
+            await imap.read_line()
+            with outage:
+                assert (await imap.read_line()).startswith("* NO [UNAVAILABLE]")
+            for registry in {each.args[0] for each in spy.call_args_list}:
+                await report(registry)
+            monkeypatch.setattr(mail_watch, "OUTAGE_GRACE_RANGE_S", (0, 0))
+            with outage:
+                assert (await imap.read_line()).startswith("* NO [UNAVAILABLE]")
+                assert (await imap.read_line()).startswith("* BYE [UNAVAILABLE]")

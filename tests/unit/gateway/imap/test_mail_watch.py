@@ -6,6 +6,7 @@ import asyncio
 import itertools
 from collections import Counter
 from contextlib import contextmanager
+from unittest import mock
 
 import pytest
 from tests.unit.gateway.imap.test_idle import MAIL, start_idle
@@ -236,3 +237,37 @@ async def test_changes_around_a_failover_are_reported(tmp_path):
             await mail.delete_account("carol", force=True)
             for session in (idling, notified, other):
                 await read_until(session, "* BYE")
+
+
+def test_each_outage_causes_one_warning(scripted):
+    """A second outage is reported however soon it follows the first."""
+    scripted.mail_watch.resume({KEY})
+    for _ in range(2):
+        scripted.watcher.account_unreachable()
+        assert scripted.mail_watch.take_outage_warning()
+        scripted.watcher.account_unreachable()
+        assert not scripted.mail_watch.take_outage_warning()
+        scripted.watcher.account_recovered()
+
+
+def test_only_a_lasting_outage_of_the_own_account_disconnects(scripted, monkeypatch):
+    """The grace period needs a warning and that outage, and starts again after a recovery."""
+    clock = mock.Mock()
+    monkeypatch.setattr("mailraft.gateway.imap.mail_watch.time", clock)
+    mail_watch = scripted.mail_watch
+    mail_watch.resume({KEY})
+
+    def is_disconnected_at(now_s):
+        clock.monotonic.return_value = now_s
+        scripted.changed.clear()
+        mail_watch.handle_own_outage()
+        assert scripted.changed.is_set() == mail_watch.must_disconnect
+        return mail_watch.must_disconnect
+
+    assert not is_disconnected_at(0)
+    scripted.watcher.account_unreachable()
+    assert not is_disconnected_at(100)
+    mail_watch.handle_own_recovery()
+    assert not is_disconnected_at(200)
+    assert not is_disconnected_at(229)
+    assert is_disconnected_at(260)

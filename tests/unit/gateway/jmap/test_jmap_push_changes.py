@@ -58,3 +58,25 @@ async def test_only_new_mail_is_an_email_delivery(site, user):
             assert list((await _read_changes(stream))[user.account_id]) == ["Email"]
         await site.store.deliver(make_message("new"), [user.name])
         assert "EmailDelivery" in (await _read_changes(stream))[user.account_id]
+
+
+@pytest.mark.parametrize("change", ["widened", "narrowed", "membership", "subscription"])
+async def test_a_new_mailbox_state_of_a_delegate_is_pushed(site, user, change):
+    """The state also depends on rights and subscriptions, which change no mailbox."""
+    owner = await site.add_user()
+    group_name = f"team-{user.name}"
+    group, _ = await create_group(site.store, group_name, [], SharingPolicy())
+    await site.share(owner.name, f"group:{group_name}", "lrswite")
+    await site.share(owner.name, user.name, "lrs")
+    await user.read_session()
+    async with user.open("GET", "/jmap/events?types=Mailbox") as stream:
+        if change == "membership":
+            await add_members(site.store, group, [user.name], SharingPolicy())
+        elif change == "subscription":
+            update = {owner.mailboxes["inbox"]: {"isSubscribed": False}}
+            await user.call("Mailbox/set", accountId=owner.account_id, update=update)
+        else:
+            await site.share(owner.name, user.name, "lrswite" if change == "widened" else "lr")
+        pushed = await _read_changes(stream)
+    current = await user.call("Mailbox/get", accountId=owner.account_id)
+    assert pushed == {owner.account_id: {"Mailbox": current["state"]}}
