@@ -126,7 +126,14 @@ async def serve(options: argparse.Namespace, db: sqlite3.Connection) -> None:
     db.create_function("make_request_id", 0, make_request_id)
     files = ("ca.pem", f"{options.name}.key", f"{options.name}.pem")
     tls = grpc.ssl_channel_credentials(*((options.certs / each).read_bytes() for each in files))
-    settings = [("grpc.ssl_target_name_override", "mailraft"), ("grpc.keepalive_time_ms", 10_000)]
+    settings = [
+        ("grpc.ssl_target_name_override", "mailraft"),
+        # Pings detect a server that is frozen or has lost power.
+        ("grpc.keepalive_time_ms", 6_000),
+        ("grpc.keepalive_timeout_ms", 2_000),
+        ("grpc.http2.ping_timeout_ms", 2_000),
+        ("grpc.http2.max_pings_without_data", 0),
+    ]
     async with grpc.aio.secure_channel(options.server, tls, settings) as channel:
         arguments = (channel, db, options.account)
         await asyncio.gather(follow_feed(*arguments), send_outbox(*arguments))

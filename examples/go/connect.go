@@ -41,8 +41,8 @@ func connect(addresses []string, certs string) *grpc.ClientConn {
 		grpc.WithDefaultServiceConfig(serviceConfig),
 		// By default, a request of more than 256 KiB is not retried.
 		grpc.WithDefaultCallOptions(grpc.MaxRetryRPCBufferSize(16<<20)),
-		// Pings detect a server that has lost power.
-		grpc.WithKeepaliveParams(keepalive.ClientParameters{Time: 10 * time.Second}),
+		// Pings detect a server that is frozen or has lost power. Go allows no shorter interval.
+		grpc.WithKeepaliveParams(keepalive.ClientParameters{Time: 10 * time.Second, Timeout: 2 * time.Second}),
 	))
 }
 

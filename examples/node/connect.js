@@ -20,7 +20,8 @@ export function connect(target, certs, name = "client") {
     "grpc.service_config": readFileSync("api/service_config.json", "utf8"),
     "grpc.ssl_target_name_override": "mailraft", // Every server certificate has this name.
     "grpc.per_rpc_retry_buffer_size": 16 << 20, // By default, only 1 MiB is retried.
-    "grpc.keepalive_time_ms": 10_000, // Pings detect a server that has lost power.
+    "grpc.keepalive_time_ms": 6_000, // Pings detect a server that is frozen or has lost power.
+    "grpc.keepalive_timeout_ms": 2_000,
   });
   const methods = {};
   for (const Stub of Object.values(services).filter((each) => each.service)) {
