@@ -16,6 +16,7 @@ import time
 from collections import deque
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from concurrent.futures import Executor, ThreadPoolExecutor
+from contextlib import ExitStack
 from functools import partial
 from itertools import repeat
 from pathlib import Path
@@ -47,11 +48,15 @@ from mailraft.node.engine.errors import (
     NoSpaceError,
     ReadFailedError,
     StoreClosedError,
-    StoreLockedError,
 )
 from mailraft.node.engine.file_layout import LAST_KEY, FileLayout, parse_layout
 from mailraft.node.engine.files import compaction_inputs
-from mailraft.node.engine.files.data_directory import check_manifest
+from mailraft.node.engine.files.data_directory import (
+    DatabaseLock,
+    build_locked_error,
+    check_manifest,
+    make_directory,
+)
 from mailraft.node.engine.keys import BODY
 from mailraft.node.engine.options import (
     BLOB_CACHE_BYTES,
@@ -154,6 +159,10 @@ class RocksBackend:
         for name in self._suspended:
             self._options[name].set_disable_auto_compactions(True)
         check_manifest(path)
+        self._directory_lock = ExitStack()
+        if not read_only:
+            make_directory(path)
+            self._directory_lock.callback(DatabaseLock(path).release)
         try:
             if file_status.exists(path) and (disk_bytes := self.usage().total_bytes):
                 self._options[keys.BODY].set_blob_file_size(choose_blob_file_bytes(disk_bytes))
@@ -164,6 +173,7 @@ class RocksBackend:
                 name: db.get_column_family_handle(name) for name in keys.COLUMN_FAMILIES
             }
         except Exception as error:
+            self._directory_lock.close()
             raise _open_error(path, error) from error
         self._db: Rdict | None = db
         priority.lower_background_priority()
@@ -555,6 +565,7 @@ class RocksBackend:
         failures = [_close(each) for each in (*families, db)]
         # A handle that has failed to close keeps the directory locked until it is freed.
         del families, db
+        self._directory_lock.close()
         if failure := next(filter(None, failures), ""):
             raise self._on_write_error("close", Exception(failure))
 
@@ -685,10 +696,7 @@ def _stat_or_none(path: Path) -> os.stat_result | None:
 def _open_error(path: Path, error: Exception) -> EngineError:
     text = " ".join(str(error).split())  # RocksDB's message may span several lines.
     if "/LOCK:" in text:
-        return StoreLockedError(
-            f"{path} is in use: another process (or an unfinished scan in this one) has it "
-            "open. Stop the other mailraft node, or give this node its own data directory"
-        )
+        return build_locked_error(path)
     if _UNREADABLE in text:
         return ReadFailedError(f"{path} cannot be opened, because its disk fails: {text}")
     # A corrupt CURRENT file may name a manifest that does not exist.

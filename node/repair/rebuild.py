@@ -27,6 +27,7 @@ from mailraft.node.engine.errors import (
     ReadFailedError,
 )
 from mailraft.node.engine.files import lost_files, manifest, parity, quarantine, restoration
+from mailraft.node.engine.files.data_directory import check_not_in_use
 from mailraft.node.engine.files.lost_files import LostFile
 from mailraft.node.engine.files.repair_counts import RepairKind, count_repair
 from mailraft.node.engine.files.watermark import sync_path
@@ -54,6 +55,8 @@ def open_store(directory: Path, view: ClusterView, options: StoreOptions) -> Nod
     Raises the same errors as `NodeStore.open`. The error of a damaged store is raised if no peers
     have its data, if another store is already in quarantine, or if the disk has only failed a read.
     """
+    # The repairs that precede the opening must not change the files of a running node.
+    check_not_in_use(directory / DATABASE_DIRECTORY)
     quarantine.clean_up(directory)
     reason = quarantine.read_damage_marker(directory)
     if reason is not None and not has_peers(view) and not _list_lost(directory):

@@ -1,14 +1,55 @@
-"""Creates a node's data directory durably, and checks its owner and its manifest."""
+"""Creates a node's data directory durably, locks it, and checks its owner and its manifest."""
 
 from __future__ import annotations
 
+import fcntl
+import os
+import weakref
 from pathlib import Path
 
 from mailraft.common import file_status
 from mailraft.node.engine import log_blocks
-from mailraft.node.engine.errors import FileDamagedError, WrongClusterDirectoryError, WrongNodeError
+from mailraft.node.engine.errors import (
+    FileDamagedError,
+    StoreLockedError,
+    WrongClusterDirectoryError,
+    WrongNodeError,
+)
 from mailraft.node.engine.files.watermark import sync_path
 from mailraft.node.engine.records import StoreIdentity
+
+
+class DatabaseLock:
+    """Locks the directory of a database, because RocksDB's lock is void once LOCK is deleted."""
+
+    def __init__(self, database: Path) -> None:
+        """Acquire the lock. Raises StoreLockedError or OSError."""
+        self._descriptor = os.open(database, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+        self._close = weakref.finalize(self, os.close, self._descriptor)
+        try:
+            fcntl.flock(self._descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            self._close()
+            raise build_locked_error(database) from None
+
+    def release(self) -> None:
+        if self._close.alive:
+            # A child process that is being started shares the descriptor for a moment.
+            fcntl.flock(self._descriptor, fcntl.LOCK_UN)
+            self._close()
+
+
+def build_locked_error(database: Path) -> StoreLockedError:
+    return StoreLockedError(
+        f"{database} is in use: another process (or an unfinished scan in this one) has it "
+        "open. Stop the other mailraft node, or give this node its own data directory"
+    )
+
+
+def check_not_in_use(database: Path) -> None:
+    """Raise StoreLockedError if a database is open for writing."""
+    if file_status.exists(database):
+        DatabaseLock(database).release()
 
 
 def make_directory(path: Path) -> None:

@@ -230,8 +230,11 @@ def test_a_directory_of_another_cluster_is_rejected(store: NodeStore, path: Path
     assert open_at(path).groups() == [(GROUP, REPLICA)]
 
 
-def test_a_second_open_is_rejected(store: NodeStore, path: Path) -> None:
+@pytest.mark.parametrize("is_lock_deleted", [False, True])
+def test_a_second_open_is_rejected(store: NodeStore, path: Path, is_lock_deleted: bool) -> None:
     """Only one process can open a data directory, and a second one gets a clear error."""
+    if is_lock_deleted:
+        (path / "db" / "LOCK").unlink()
     with pytest.raises(StoreLockedError, match="in use"):
         open_at(path)
     again = [sys.executable, "-c", WRITER, str(path)]
