@@ -37,6 +37,7 @@ from mailraft.node.engine.errors import (
     FileDamagedError,
     GroupExistsError,
     LostWritesError,
+    ReadFailedError,
 )
 from mailraft.node.engine.file_layout import FileLayout
 from mailraft.node.engine.files.data_directory import check_identity, make_directory
@@ -397,6 +398,22 @@ class NodeStore:
             batch = self._backend.batch()
             batch.put(keys.BODY, key, stored)
             self._write(batch)
+
+    def salvage_body(self, key: bytes, stored: bytes, file_name: str) -> bool:
+        """Store a record of a blob file again if its body is unreadable, and return whether it was.
+
+        Only an error that names the file proves that the body has not been deleted or replaced.
+        """
+        try:
+            self._backend.get(keys.BODY, key)
+        except ReadFailedError as error:
+            if error.file_name != file_name:
+                return False
+            batch = self._backend.batch()
+            batch.put(keys.BODY, key, stored)
+            self._write(batch)
+            return True
+        return False
 
     def scan_body_keys(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, int]]:
         """Read the bodies of all generations in a key range, and yield their keys and sizes."""

@@ -10,6 +10,8 @@ from __future__ import annotations
 import asyncio
 import errno
 import logging
+import os
+import shutil
 from collections.abc import Iterator
 from functools import cached_property, partial
 from pathlib import Path
@@ -27,6 +29,7 @@ from mailraft.node.engine.files.repair_counts import RepairKind, count_repair
 from mailraft.node.repair.deleted_files import DeletedFiles
 from mailraft.node.replica import disk_reads
 from mailraft.node.runtime.loop import Runtime
+from mailraft.wire import bodies
 
 log = logging.getLogger(__name__)
 
@@ -49,6 +52,7 @@ class BlobFileCleaner:
         self._runtime = runtime
         self._store = runtime.store
         self._throttle = throttle
+        self._salvaged_keys: dict[str, set[bytes]] = {}
 
     def restore_frames(self) -> tuple[list[Path], bool]:
         """Restore the header and the footer of every file. The call blocks on the disk.
@@ -73,6 +77,7 @@ class BlobFileCleaner:
         """
         path = self._database / name
         if name not in await run_in_thread(self._list_names):
+            self._salvaged_keys.pop(name, None)
             return LostFile(name), True
         try:
             await run_in_thread(self._restore_frame, name)
@@ -89,19 +94,48 @@ class BlobFileCleaner:
             if may_fill and region in await run_in_thread(blob_repair.find_damaged_regions, path):
                 await self._runtime.wait_durable()
                 await run_in_thread(blob_repair.fill_region, path, region)
-                has_filled = True
-                log.error("%s: a damaged record that is no longer in use has been erased", path)
+                has_filled |= not region.is_empty
             else:
                 remaining.append(region)
         if has_filled:
             count_repair(self._database.parent, RepairKind.BLOB_FILE)
+            log.error(
+                "%s: its damaged records have been erased. Their bodies had been replaced, "
+                "deleted or reported as missing",
+                path,
+            )
         if not remaining:
+            self._salvaged_keys.pop(name, None)
             await run_in_thread(blob_repair.replace_unreadable_footer, path)
             await run_in_thread(self._restore_frame, name)
             return LostFile(name), True
         first_key = remaining[0].previous_key or bytes(len(LAST_KEY))
         last_key = remaining[-1].next_key or LAST_KEY
         return LostFile.from_table(name, keys.BODY, first_key, last_key), False
+
+    async def salvage(self, name: str) -> None:
+        """Store the intact bodies of a file again if its header or its footer is unreadable.
+
+        RocksDB reads no body of such a file. The bad sector cannot be overwritten, because it may
+        have the only copy of a body, and may become readable again. Raises OSError.
+        """
+        path = self._database / name
+        if await run_in_thread(_is_frame_readable, path):
+            return
+        await run_in_thread(_require_space_for_copy, path)
+        salvaged = self._salvaged_keys.setdefault(name, set())
+        earlier_count = len(salvaged)
+        records = blob_repair.salvage_records(path)
+        # A filler repeats the key of the previous record, but is not a valid body.
+        wanted = (each for each in records if each[0] not in salvaged and bodies.is_intact(each[1]))
+        while (record := await run_in_thread(next, wanted, None)) is not None:
+            key, stored = record
+            if self._store.salvage_body(key, stored, name):
+                salvaged.add(key)
+            await self._throttle.pace(len(stored))
+        if count := len(salvaged) - earlier_count:
+            count_repair(self._database.parent, RepairKind.BLOB_FILE)
+            log.error("%s has a bad sector, so %d intact bodies were copied from it", path, count)
 
     async def _release(self, region: DamagedRegion, *, must_rewrite_all: bool) -> bool:
         """Report the bodies that are still stored in a region, and return whether none is."""
@@ -149,8 +183,11 @@ class BlobFileCleaner:
         # An empty file must not take the place of one that can still be saved.
         if self._deleted.save(name) and not file_status.exists(path):
             return False
+        is_gone = not file_status.exists(path) or not path.stat().st_size
         is_restored = blob_repair.restore_frame(path, self._family_id)
-        if is_restored:
+        if is_gone:
+            log.error("%s is missing or empty. Its bodies must come from peers or a backup", path)
+        elif is_restored:
             count_repair(self._database.parent, RepairKind.BLOB_FILE)
         return is_restored
 
@@ -158,6 +195,23 @@ class BlobFileCleaner:
     def _family_id(self) -> int:
         path = manifest.find_current(self._database)
         return manifest.find_family_id(b"" if path is None else path.read_bytes(), keys.BODY)
+
+
+def _is_frame_readable(path: Path) -> bool:
+    try:
+        blob_repair.has_valid_frame(path)
+    except OSError as error:
+        if error.errno != errno.EIO:
+            raise
+        return False
+    return True
+
+
+def _require_space_for_copy(path: Path) -> None:
+    """Raise OSError unless the bodies of a file fit into the write-ahead log and a new file."""
+    # The margin matters, because RocksDB rejects all writes once the disk has been full.
+    if 3 * path.stat().st_size > shutil.disk_usage(path.parent).free:
+        raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC), str(path))
 
 
 def _read_step(

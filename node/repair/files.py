@@ -48,6 +48,8 @@ PROTECT_INTERVAL_S = 1.0
 RETRY_S_MAX = 60.0
 # A file counts as lost while its reads have been failing for longer than this.
 UNREADABLE_S_MAX = 600.0
+# Peers usually allow the repair of a blob file within this time, which is cheaper than a copy.
+SALVAGE_AFTER_S = 10.0
 # A report that arrives within this time after a check may stem from a read that preceded it.
 LATE_REPORT_S = 1.0
 PAUSE_FACTOR = 20  # Protecting a large manifest takes at most a twentieth of the time.
@@ -300,6 +302,8 @@ class FileRepairer:
             suspect.scope, is_clean = await self.blob_files.clean(
                 name, may_fill_unreadable=age_s > UNREADABLE_S_MAX
             )
+            if not is_clean and age_s > SALVAGE_AFTER_S:
+                await self.blob_files.salvage(name)
             return is_clean
         if not name.endswith(".sst"):
             await run_in_thread(self._deleted.save_manifest)

@@ -28,7 +28,7 @@ from mailraft.node.common.interfaces import (
 )
 from mailraft.node.common.throttle import BackgroundBudget, Throttle
 from mailraft.node.consensus.messages import TransferLeadership
-from mailraft.node.engine.errors import FileDamagedError
+from mailraft.node.engine.errors import FileDamagedError, ReadFailedError
 from mailraft.node.engine.files import quarantine
 from mailraft.node.engine.files.lost_files import LostFile
 from mailraft.node.engine.files.repair_counts import RepairKind, count_repair
@@ -138,7 +138,8 @@ class RepairManager:
         """Schedule the repair of the body or the file of a failed read. Any thread may call it."""
         if error.body_key:
             self.bodies.report_key(error.body_key)
-        else:
+        # One bad sector can make all bodies of a file unreadable, which must not wait for a scrub.
+        if not error.body_key or isinstance(error, ReadFailedError):
             self.files.report(error)
 
     def on_body_damage(self, group: GroupId, position: Position) -> bool:

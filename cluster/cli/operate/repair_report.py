@@ -31,6 +31,9 @@ def format_report(results: Sequence[NodeScrubResult], lost: Sequence[LostMail]) 
             lines += (f"  {each}" for each in node.scrub.unchecked_packs)
     for shard in lost:
         head = f"{describe.format_shard_name(shard.shard)}: {shard.bodies} message bodies are lost"
+        if any(len(each.bodies) > 1 for each in shard.references):
+            messages = sum(each.kind in _MESSAGE_KINDS for each in shard.references)
+            head += f", which affects {messages} messages (each part of a large one is a body)"
         if shard.error:
             head += f", and their messages were not listed: {shard.error}"
         lines.append(head)

@@ -45,6 +45,11 @@ class DamagedRegion:
     stated_key: bytes  # The key in the first record, which may itself be damaged.
     is_readable: bool  # Otherwise the disk has failed a read.
 
+    @property
+    def is_empty(self) -> bool:
+        """Whether the region is too small for a body, like the gap that `restore_frame` leaves."""
+        return self.end - self.start <= RECORD.size + _KEY_BYTES
+
 
 def has_valid_frame(path: Path) -> bool:
     """Return whether a file has a valid header and footer, whatever column family it names."""
@@ -116,6 +121,23 @@ def read_records(path: Path, is_wanted: Callable[[bytes], bool]) -> Iterator[tup
             if is_wanted(key) and _read_record(file, offset, end) is not None:
                 yield key, os.pread(file, value_bytes, offset + len(head))
             offset += len(head) + value_bytes
+
+
+def salvage_records(path: Path) -> Iterator[tuple[bytes, bytes]]:
+    """Yield the key and the value of each intact record, and skip the unreadable sectors."""
+    with path.open("rb", buffering=0) as opened:
+        file = opened.fileno()
+        end = os.fstat(file).st_size - FOOTER_BYTES
+        offset = HEADER_BYTES
+        while offset < end:
+            record = _read_record(file, offset, end)
+            if record is None:
+                offset, _ = _find_next_record(file, offset, end)
+                continue
+            key, record_end = record
+            value_start = offset + RECORD.size + len(key)
+            yield key, os.pread(file, record_end - value_start, value_start)
+            offset = record_end
 
 
 def fill_region(path: Path, region: DamagedRegion) -> None:

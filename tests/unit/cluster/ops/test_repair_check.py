@@ -168,6 +168,13 @@ def test_the_report_names_what_is_lost() -> None:
     assert list_keys(report_to_json("DAMAGED", results, lost)) == list_keys(documented)
 
 
+def test_the_report_counts_a_message_with_several_parts_once() -> None:
+    """The number of bodies alone would overstate the loss."""
+    parts = [{"index": index} for index in range(3)]
+    large = pb.LostReference(kind=pb.LOST_REFERENCE_KIND_MESSAGE, message=1, bodies=parts, parts=3)
+    assert "affects 1 messages" in format_report([], [LostMail(1, 3, [large])])
+
+
 def list_keys(value: object) -> object:
     """Return the keys of a JSON value in order, using the first item of each list of objects."""
     if isinstance(value, dict):

@@ -9,6 +9,7 @@ from contextlib import closing, contextmanager
 from pathlib import Path
 from random import Random
 from types import SimpleNamespace
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -25,6 +26,7 @@ from mailraft.node.common.interfaces import (
     SaveHardState,
     replica_id,
 )
+from mailraft.node.common.throttle import BackgroundBudget, Throttle
 from mailraft.node.engine import keys, log_blocks
 from mailraft.node.engine.errors import (
     CorruptionError,
@@ -32,6 +34,7 @@ from mailraft.node.engine.errors import (
     FileDamagedError,
     InvalidWriteError,
     ReadFailedError,
+    StoreLockedError,
 )
 from mailraft.node.engine.files import (
     blob_repair,
@@ -627,3 +630,61 @@ def test_a_store_without_its_options_file_can_be_copied(tmp_path):
         for path in tmp_path.glob("db/OPTIONS-*"):
             path.unlink()
         store._backend.copy_to(tmp_path / "copy")
+
+
+def test_a_second_node_changes_no_file_of_a_running_one(tmp_path: Path) -> None:
+    """A start would otherwise delete the copy of the watermark before it notices the lock."""
+    with closing(open_node_store(tmp_path)):
+        restoration.protect_watermark(tmp_path / "db", tmp_path / "watermark")
+        with pytest.raises(StoreLockedError):
+            open_node_store(tmp_path)
+        assert (tmp_path / "db" / restoration.WATERMARK_COPY).exists()
+
+
+def build_blob_repairer(directory: Path, store: NodeStore) -> FileRepairer:
+    """Return a repairer that has what the cleaning of blob files needs."""
+    runtime = SimpleNamespace(store=store, wait_durable=AsyncMock())
+    return FileRepairer(directory, runtime, Throttle(BackgroundBudget()))
+
+
+@pytest.mark.usefixtures("contents")
+async def test_an_empty_file_in_place_of_a_deleted_one_is_no_repair(tmp_path, caplog):
+    """The log names the loss, and does not claim that records were erased."""
+    path = min(tmp_path.glob("db/*.blob"))
+    records = list(blob_repair.salvage_records(path))
+    path.unlink()
+    with closing(open_node_store(tmp_path)) as store:
+        for key, _ in records:
+            store.discard_body(key)
+        repairer = build_blob_repairer(tmp_path, store)
+        _, is_clean = await repairer.blob_files.clean(path.name, may_fill_unreadable=False)
+    assert is_clean
+    assert not any(repairer.counts.read().values())
+    assert "is missing" in caplog.text
+    assert "erased" not in caplog.text
+
+
+@pytest.mark.parametrize("position", [0.0, 0.99999], ids=["header", "footer"])
+@pytest.mark.usefixtures("contents")
+async def test_a_bad_sector_in_a_frame_costs_only_its_bodies(tmp_path, monkeypatch, position):
+    """Deleted bodies do not return, and the sector is kept because it may become readable."""
+    path = min(tmp_path.glob("db/*.blob"))
+    records = dict(blob_repair.salvage_records(path))
+    deleted = list(records)[10]
+    with closing(open_node_store(tmp_path, ONE)) as store, BadSectors(monkeypatch) as disk:
+        # Only the bodies that are stored again will exist afterwards.
+        for key in records:
+            store.discard_body(key)
+
+        def fail(_family: str, key: bytes) -> None:
+            if key != deleted:
+                raise ReadFailedError(f"{path}: Input/output error")
+
+        disk.add(path, int(position * path.stat().st_size))
+        with monkeypatch.context() as patch:
+            patch.setattr(store._backend, "get", fail)
+            await build_blob_repairer(tmp_path, store).blob_files.salvage(path.name)
+        absent = [key for key in records if store._backend.get(keys.BODY, key) != records[key]]
+        assert deleted in absent
+        assert len(absent) <= 6  # At most five records share the sector.
+        assert disk.offsets
