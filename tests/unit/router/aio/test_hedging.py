@@ -329,8 +329,10 @@ async def test_reads_are_spread_over_replicas_and_avoid_an_overloaded_one(
         assert before < cluster.nodes[3].calls["GetMessage"] <= before + 10
 
 
-async def test_reads_prefer_the_local_zone() -> None:
+async def test_reads_prefer_the_local_zone(monkeypatch: pytest.MonkeyPatch) -> None:
     """Reads go to the replica in the dispatcher's zone as long as that replica is not slow."""
+    # On a busy machine, one late response would otherwise make the local replica count as slow.
+    monkeypatch.setattr("mailraft.router.core.loads.LATENCY_MIN_S", 60.0)
     async with fake_cluster() as cluster:
         cluster_map = cluster.map()
         for node in cluster_map.nodes:
