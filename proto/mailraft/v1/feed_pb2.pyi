@@ -118,7 +118,7 @@ Global___FeedFilter: _TypeAlias = FeedFilter  # noqa: Y015
 @_typing.final
 class WatchFeedResponse(_message.Message):
     """The first response has no events, and shows that the stream has started. After it, a response is
-    sent about every 5 seconds even without events. Save its cursor too, or that will grow too old.
+    sent every few seconds even without events. Save its cursor too, or that will grow too old.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
