@@ -72,7 +72,8 @@ async def copy_grants(
 async def transfer_rights(client: AsyncClient, account: Account, mark: CopyMark) -> None:
     """Point the grantees at a copy that has taken over, and renew the rights that it received."""
     grants = await _list_grants(client, account)
-    grantees = {names.get_grantee_key(each.grantee): each.grantee for each in grants}
+    listed = [each for each in grants if not each.unlisted]
+    grantees = {names.get_grantee_key(each.grantee): each.grantee for each in listed}
     steps = [partial(_redirect_grantee, client, each, account, mark) for each in grantees.values()]
     if records.PREFIX.removesuffix("/") in account.document_collections:
         former = names.make_grantee(mark.old, mark.incarnation)

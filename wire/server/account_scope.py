@@ -256,7 +256,7 @@ def _unlist_foreign_shares(request: Any, accounts: AccountScope) -> None:
     # The handler rejects a request with more changes.
     for change in request.changes[: limits.RIGHTS_CHANGES_MAX]:
         if share_pointers.get_holder_id(change.grant.grantee, request.account_id) not in accounts:
-            change.unlisted = True
+            change.grant.unlisted = True
 
 
 def _restrict_queue_entries(request: Any) -> None:

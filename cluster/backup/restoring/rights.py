@@ -87,7 +87,8 @@ class SavedRights:
             if await guarded.get_documents(owner_id, [_MARKER], consistency=Consistency.LEASE):
                 return ""
             grants = [each for each in self._grants[owner] if self._rebind(each.grantee)]
-            for each in {names.get_grantee_key(e.grantee): e.grantee for e in grants}.values():
+            listed = [each for each in grants if not each.unlisted]
+            for each in {names.get_grantee_key(e.grantee): e.grantee for e in listed}.values():
                 with suppress(errors.AccountNotFoundError):
                     await write_pointer(client, each, *owner)
             for batch in split_changes(grants):

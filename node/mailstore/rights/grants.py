@@ -54,4 +54,5 @@ def to_grant(record: record_pb2.GranteeRecord, mailbox: int, mask: int) -> right
         grantee=common_pb2.Grantee(kind=kind, name=record.name, incarnation=record.incarnation),
         rights=rights.format_letters(mask),
         send_as=bool(mask & rights.SEND_AS),
+        unlisted=record.is_unlisted,
     )

@@ -55,7 +55,7 @@ async def _commit_with_pointers(
     for requested, parsed in zip(request.changes, action.changes, strict=True):
         if not parsed.add:
             continue
-        if not requested.unlisted:
+        if not requested.grant.unlisted:
             granted.append(requested.grant.grantee)
         elif call.node.cluster.feature_level >= feature_levels.SHARE_POINTERS:
             parsed.is_unlisted = True

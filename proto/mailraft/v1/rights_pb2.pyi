@@ -68,6 +68,7 @@ class Grant(_message.Message):
     GRANTEE_FIELD_NUMBER: _builtins.int
     RIGHTS_FIELD_NUMBER: _builtins.int
     SEND_AS_FIELD_NUMBER: _builtins.int
+    UNLISTED_FIELD_NUMBER: _builtins.int
     mailbox_id: _builtins.str
     """Empty for the whole account, including its future mailboxes."""
     rights: _builtins.str
@@ -75,6 +76,10 @@ class Grant(_message.Message):
     send_as: _builtins.bool
     """Only for the whole account: the grantee may send mail from the account's addresses. No
     principal other than the owner can grant this.
+    """
+    unlisted: _builtins.bool
+    """If true, SetRights does not make LogIn and the mail protocols list the share. The server sets
+    it for a grantee outside the scope of the caller's certificate.
     """
     @_builtins.property
     def grantee(self) -> _common_pb2.Grantee: ...
@@ -85,10 +90,11 @@ class Grant(_message.Message):
         grantee: _common_pb2.Grantee | None = ...,
         rights: _builtins.str = ...,
         send_as: _builtins.bool = ...,
+        unlisted: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["grantee", b"grantee"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["grantee", b"grantee", "mailbox_id", b"mailbox_id", "rights", b"rights", "send_as", b"send_as"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["grantee", b"grantee", "mailbox_id", b"mailbox_id", "rights", b"rights", "send_as", b"send_as", "unlisted", b"unlisted"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -105,12 +111,7 @@ class RightsChange(_message.Message):
 
     GRANT_FIELD_NUMBER: _builtins.int
     MODE_FIELD_NUMBER: _builtins.int
-    UNLISTED_FIELD_NUMBER: _builtins.int
     mode: Global___RightsMode.ValueType
-    unlisted: _builtins.bool
-    """If true, this change does not make LogIn and the mail protocols list the share. The server sets
-    it for a grantee outside the scope of the caller's certificate.
-    """
     @_builtins.property
     def grant(self) -> Global___Grant: ...
     def __init__(
@@ -118,11 +119,10 @@ class RightsChange(_message.Message):
         *,
         grant: Global___Grant | None = ...,
         mode: Global___RightsMode.ValueType = ...,
-        unlisted: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["grant", b"grant"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["grant", b"grant", "mode", b"mode", "unlisted", b"unlisted"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["grant", b"grant", "mode", b"mode"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -995,7 +995,7 @@ class GrantChange(_message.Message):
     """Bit masks of rights. The removal is applied first."""
     add: _builtins.int
     is_unlisted: _builtins.bool
-    """See mailraft.v1.RightsChange.unlisted."""
+    """See mailraft.v1.Grant.unlisted."""
     def __init__(
         self,
         *,

@@ -97,6 +97,17 @@ async def test_a_tenant_lists_no_share_for_the_user_of_another(tmp_path, monkeyp
         assert await list_owners_after_check(stranger) == [ANN]
 
 
+async def test_an_unlisted_share_stays_unlisted_after_a_rename(client):
+    """The grants of the new account have the mark, so no later check records them either."""
+    unlisted = await build_grant(client, BOB)
+    unlisted.unlisted = True
+    await client.set_rights(ANN, [unlisted, await build_grant(client, CAT)])
+    await rename_account(client, ANN, "amy@old.test")
+    assert not (await read_records(client, BOB)).pointers
+    assert "amy@old.test" in (await read_records(client, CAT)).pointers
+    assert unlisted in await client.list_rights("amy@old.test")
+
+
 async def test_the_share_follows_renames_and_successors(client):
     """The pointer to a deleted owner is replaced, and a renamed grantee keeps its rights."""
     await client.set_rights(ANN, [await build_grant(client, BOB)])
