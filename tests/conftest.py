@@ -10,6 +10,7 @@ from unittest import mock
 
 import pytest
 import typer
+from hypothesis.internal.conjecture import providers
 
 import native_comparison
 import quick_start
@@ -75,7 +76,10 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    """Register the plugins that the options request, and restore SIGINT."""
+    """Register the plugins that the options request, and remove influences of the environment."""
+    # Hypothesis would draw constants from every imported module. The inputs of a seeded test would
+    # then depend on the other tests of its process, and each process would parse the whole source.
+    providers._get_local_constants = functools.cache(providers.Constants)
     if part := config.getoption("part"):
         config.pluginmanager.register(SuitePart.parse(part))
     if (seed := config.getoption("turn")) is not None:
