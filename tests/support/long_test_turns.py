@@ -7,7 +7,6 @@ tests also execute. Each commit runs a share of them, which is drawn by lot like
 from __future__ import annotations
 
 import random
-import re
 from collections.abc import Collection, Mapping
 from pathlib import PurePosixPath
 
@@ -22,11 +21,8 @@ LONG_MS = 2_000
 TURN_SHARE = 0.2
 # A test is this many times as likely to be drawn if the recent commits concern it.
 CONCERN_WEIGHT = 8
-# Any change can expose mail, or break one of the rules that apply to the whole source.
-NEVER_WAITING = re.compile(
-    r"tests/contract/security/"
-    r"|/test_(access_table|cache_registration|declared_attributes|dependencies|periodic_tasks)\.py"
-)
+# Any change can expose mail, so these tests count as marked with `every_commit`.
+ACCESS_CONTROL = "tests/contract/security/"
 
 
 def choose_waiting_tests(
@@ -37,7 +33,7 @@ def choose_waiting_tests(
     places = _list_concerned_places(changed_paths)
     ranks = {}
     for name, record in sorted(records.items()):
-        if record.cost_ms < LONG_MS or record.is_chosen or NEVER_WAITING.search(name):
+        if record.cost_ms < LONG_MS or record.is_chosen or name.startswith(ACCESS_CONTROL):
             continue
         file = PurePosixPath(name.partition("::")[0])
         is_concerned = file in places or file.parent in places
@@ -61,14 +57,20 @@ class LongTestTurns:
     """Deselects the tests that wait for another commit."""
 
     def __init__(self, seed: int) -> None:
-        records = recorded_costs.read_records()
-        self._waiting = choose_waiting_tests(records, slices.list_recent_paths(), seed)
+        self._seed = seed
 
     def pytest_collection_modifyitems(
         self, config: pytest.Config, items: list[pytest.Item]
     ) -> None:
-        config.hook.pytest_deselected(items=[each for each in items if self._is_waiting(each)])
-        items[:] = [each for each in items if not self._is_waiting(each)]
+        records = recorded_costs.read_records()
+        for item in items:
+            if item.get_closest_marker("every_commit"):
+                records.pop(_name_function(item), None)
+        waiting = choose_waiting_tests(records, slices.list_recent_paths(), self._seed)
+        deselected = [each for each in items if _name_function(each) in waiting]
+        config.hook.pytest_deselected(items=deselected)
+        items[:] = [each for each in items if _name_function(each) not in waiting]
 
-    def _is_waiting(self, item: pytest.Item) -> bool:
-        return recorded_costs.name_function(item.nodeid) in self._waiting
+
+def _name_function(item: pytest.Item) -> str:
+    return recorded_costs.name_function(item.nodeid)

@@ -39,6 +39,8 @@ from mailraft.wire.server.admission import MethodAdmission
 from native_comparison import needs_core
 from scripted_relay import run_relay
 
+pytestmark = pytest.mark.every_commit
+
 
 class Cost(NamedTuple):
     """The work of one operation in all servers. A coroutine counts each time that it resumes."""

@@ -9,6 +9,8 @@ import pytest
 import tidy
 from tidy import Module
 
+pytestmark = pytest.mark.every_commit
+
 # These function caches have keys of a variable size, which a caller often chooses. Each group
 # states what bounds the memory.
 BOUNDED_KEYS = {

@@ -9,6 +9,8 @@ import pytest
 from mailraft.wire import reserved_attributes
 from mailraft.wire.reserved_attributes import ACCOUNT_KINDS, MAILBOX_KINDS, get_kind
 
+pytestmark = pytest.mark.every_commit
+
 ROOT = Path(__file__).parents[3]
 PACKAGES = ("accounts", "cluster", "gateway", "migrate", "node", "web", "wire")
 # These modules handle the attributes of queue entries, log records, spans and LDAP entries.

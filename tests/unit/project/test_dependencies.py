@@ -11,6 +11,8 @@ from packaging.requirements import Requirement
 
 import tidy
 
+pytestmark = pytest.mark.every_commit
+
 PROJECT = tomllib.loads((tidy.ROOT / "pyproject.toml").read_text("utf-8"))["project"]
 # These import names differ from the name of their distribution by more than an underscore.
 DISTRIBUTIONS = {

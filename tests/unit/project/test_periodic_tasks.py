@@ -5,6 +5,8 @@ from pathlib import Path
 
 import pytest
 
+pytestmark = pytest.mark.every_commit
+
 ROOT = Path(__file__).parents[3]
 # The other packages hold commands, which end with the error of such a loop.
 SERVER_PACKAGES = (

@@ -90,17 +90,21 @@ def test_long_tests_take_turns(changed):
 
 
 def test_only_long_tests_wait_for_a_turn(monkeypatch):
-    """New, short and quick tests run for each commit, and so do those of access control."""
+    """New, short, quick and marked tests run for each commit, like those of access control."""
     records = {
         "f::long": CostRecord(LONG_MS, False),
         "f::short": CostRecord(LONG_MS - 1, False),
         "f::quick": CostRecord(LONG_MS, True),
+        "f::marked": CostRecord(LONG_MS, False),
         "tests/contract/security/test_a.py::t": CostRecord(LONG_MS, False),
     }
     monkeypatch.setattr(recorded_costs, "read_records", lambda: records)
     monkeypatch.setattr("tools.suites.slices.list_recent_paths", list)
     monkeypatch.setattr("long_test_turns.TURN_SHARE", 0)
-    items = [SimpleNamespace(nodeid=f"{name}[1]") for name in [*records, "f::new"]]
+    items = []
+    for name in [*records, "f::new"]:
+        markers = {"every_commit": name == "f::marked"}
+        items.append(SimpleNamespace(nodeid=f"{name}[1]", get_closest_marker=markers.get))
     expected = items[1:]
     LongTestTurns(1).pytest_collection_modifyitems(mock.Mock(), items)
     assert items == expected
@@ -111,5 +115,5 @@ def test_the_turns_depend_on_the_seed_and_the_recent_changes(monkeypatch):
     monkeypatch.setattr(recorded_costs, "read_records", dict)
     monkeypatch.setattr("tools.suites.slices.list_recent_paths", lambda: ["changed.py"])
     with mock.patch("long_test_turns.choose_waiting_tests") as choose:
-        LongTestTurns(7)
+        LongTestTurns(7).pytest_collection_modifyitems(mock.Mock(), [])
     choose.assert_called_once_with({}, ["changed.py"], 7)

@@ -46,6 +46,8 @@ from web_access import (
 from web_samples import add_deleted_mail, add_queued_mail, build_report
 from web_site import PASSWORD, WEB_KEY, run_web_site
 
+pytestmark = pytest.mark.every_commit
+
 OWN_DOMAIN, OTHER_DOMAIN = AdminAuthority(("example.org",)), AdminAuthority(("example.net",))
 # A request with one of these placeholders changes that name instead of the account.
 OTHER_NAMES = ("domain", "new_domain", "suspended_domain", "new", "alias", "team", "group")
