@@ -15,6 +15,7 @@ from hypothesis.internal.conjecture import providers
 import native_comparison
 import quick_start
 import recorded_costs
+import repeated_timeouts
 from long_test_turns import LongTestTurns
 from mailraft.node.services import reparse
 from suite_parts import SuitePart
@@ -76,10 +77,11 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    """Register the plugins that the options request, and remove influences of the environment."""
+    """Register the plugins, and remove influences of the environment."""
     # Hypothesis would draw constants from every imported module. The inputs of a seeded test would
     # then depend on the other tests of its process, and each process would parse the whole source.
     providers._get_local_constants = functools.cache(providers.Constants)
+    config.pluginmanager.register(repeated_timeouts)
     if part := config.getoption("part"):
         config.pluginmanager.register(SuitePart.parse(part))
     if (seed := config.getoption("turn")) is not None:
@@ -133,19 +135,6 @@ def pytest_collection():
         gc.collect()
         gc.freeze()
         gc.enable()
-
-
-@pytest.hookimpl(wrapper=True)
-def pytest_timeout_set_timer():
-    """Repeat the signal of a timeout until the test ends.
-
-    An event loop swallows the exception if it is raised in a callback or a background task. The
-    test would then wait forever.
-    """
-    result = yield
-    timeout_s, _ = signal.getitimer(signal.ITIMER_REAL)
-    signal.setitimer(signal.ITIMER_REAL, timeout_s, timeout_s)
-    return result
 
 
 @pytest.hookimpl(wrapper=True)
