@@ -41,7 +41,7 @@ CORPUS_PATH = $${CORPUS:+$$(realpath "$$CORPUS")}
 # End the recipe unless a variable is set. The second argument describes its value.
 require = [ -n "$${$(1):-}" ] || { echo "$@ needs the variable $(1): $(2)" >&2; exit 2; }
 
-# The upgrade tests would do this by themselves. CI does it earlier, beside `make venv`.
+# The upgrade tests would do this by themselves. CI begins it earlier, beside `make venv`.
 .PHONY: last-release
 last-release:
 	@PYTHONPATH=tools "$(PYTHON)" -c 'from tests.compat.upgrade import release; release.install_release()'
