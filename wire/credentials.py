@@ -61,6 +61,9 @@ CONCURRENT_STREAMS_MAX = 4_096
 # gRPC cancels the calls of any caller once this many wait for the event loop, so one connection
 # must not be able to reach this number.
 UNACCEPTED_CALLS_MAX = 2 * CONCURRENT_STREAMS_MAX
+# gRPC also cancels a call that has waited this long, by default 30 s. Callers do not retry after
+# CANCELLED, so their own deadlines must come first.
+UNACCEPTED_CALL_MAX_S = 10 * 60
 # A client that pings more often than allowed is disconnected after this many violations.
 PING_STRIKES_MAX = 2
 
@@ -114,6 +117,7 @@ SERVER_OPTIONS: Options = (
     ("grpc.max_concurrent_streams", CONCURRENT_STREAMS_MAX),
     ("grpc.server.max_pending_requests", UNACCEPTED_CALLS_MAX),
     ("grpc.server.max_pending_requests_hard_limit", UNACCEPTED_CALLS_MAX),
+    ("grpc.server_max_unrequested_time_in_server", UNACCEPTED_CALL_MAX_S),
     ("grpc.server_handshake_timeout_ms", HANDSHAKE_MAX_MS),
     ("grpc.max_connection_age_ms", CONNECTION_AGE_MS),
     ("grpc.max_connection_age_grace_ms", CONNECTION_AGE_GRACE_MS),

@@ -9,7 +9,7 @@ import pytest
 from grpc_servers import each_grpc_server  # noqa: F401 - a fixture
 from mailraft.client import AsyncClient
 from mailraft.v1 import account_pb2
-from mailraft.wire import credentials
+from mailraft.wire import credentials, limits
 from mailraft.wire.server.rate_limits import CallerLimits
 from two_ports import serve_node_and_router
 
@@ -52,3 +52,9 @@ def test_one_connection_cannot_make_grpc_cancel_the_calls_of_others():
     """All streams of a connection fit into the queue of calls that have not been accepted."""
     options = dict(credentials.SERVER_OPTIONS)
     assert options["grpc.server.max_pending_requests"] > options["grpc.max_concurrent_streams"]
+
+
+def test_grpc_does_not_cancel_a_waiting_call_before_its_deadline():
+    """A busy server can take longer than gRPC's default of 30 seconds to accept a call."""
+    wait_max_s = dict(credentials.SERVER_OPTIONS)["grpc.server_max_unrequested_time_in_server"]
+    assert wait_max_s * 1000 > limits.DEADLINE_MAX_MS
