@@ -14,6 +14,7 @@ from typing import Any
 from google.protobuf.descriptor import FieldDescriptor
 from google.protobuf.message import Message
 
+from corpora import list_corpora
 from mailraft.migrate.corpus import Corpus, default_path
 
 INPUTS_DEFAULT = 3_000  # inputs per target in `make test`; `make fuzz` uses more
@@ -199,12 +200,7 @@ def _generate_inputs(rng: random.Random, seeds: Sequence[bytes]) -> Iterator[byt
 def load_malformed_messages() -> list[bytes]:
     """Return the repository's sample messages plus the corpus's malformed ones, if available."""
     messages = [message.raw[:INPUT_MAX_BYTES] for message in Corpus(default_path())]
-    configured_path = os.environ.get("MAILRAFT_CORPUS", "")
-    corpus_directory = (
-        Path(configured_path)
-        if configured_path
-        else default_path().parents[2] / "shared" / "corpus"
-    )
+    corpus_directory = list_corpora()[-1]
     manifest = corpus_directory / "MANIFEST.tsv"
     if not manifest.is_file():
         return messages

@@ -3,7 +3,6 @@
 import hashlib
 import io
 import json
-import os
 import tarfile
 import time
 import tracemalloc
@@ -17,6 +16,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from tests.unit.node.services.test_node import ALICE, BOB, FakeNode, account_in, start_fake_node
 
+from corpora import list_corpora
 from mailbox_audit import audit
 from mailraft.client import AsyncClient, MailboxRole, NewMessage, errors
 from mailraft.cluster.errors import CorpusError, SettingsError
@@ -37,13 +37,6 @@ from permissions import list_accessible_to_others
 
 MAX = 1_000_000
 CAROL = account_in(0, "carol")
-
-
-def list_corpora() -> list[Path]:
-    """Return the paths of the bundled sample messages and, if it is available, the large corpus."""
-    named = os.environ.get("MAILRAFT_CORPUS", "")
-    beside = Path(named) if named else default_path().parents[2] / "shared" / "corpus"
-    return [default_path(), *([beside] if beside.exists() else [])]
 
 
 def hash_messages(raws: Iterator[bytes] | list[bytes]) -> list[str]:

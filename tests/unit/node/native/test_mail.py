@@ -10,7 +10,8 @@ import random
 import pytest
 
 import fuzzing
-from mailraft.migrate.corpus import Corpus, default_path
+from corpora import list_corpora
+from mailraft.migrate.corpus import Corpus
 from mailraft.node.native.library import core
 from mailraft.node.services.mime.derive import is_complete
 from native_comparison import needs_core
@@ -123,9 +124,6 @@ def test_generated_messages():
 @pytest.mark.slow
 def test_corpus_messages():
     """Both parsers agree on the available corpus of real messages, both intact and corrupted."""
-    directories = (default_path(), default_path().parents[2] / "shared" / "corpus")
-    messages = [
-        each.raw for directory in directories if directory.exists() for each in Corpus(directory)
-    ]
+    messages = [each.raw for directory in list_corpora() for each in Corpus(directory)]
     fuzzing.run("real mail", messages, core.derive)
     assert measure_native_share(messages[:: len(messages) // 300 + 1]) > 0.3

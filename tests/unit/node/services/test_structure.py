@@ -1,6 +1,5 @@
 import email
 import email.message
-import os
 import tracemalloc
 from collections.abc import Iterator
 from itertools import accumulate, pairwise
@@ -12,7 +11,8 @@ from hypothesis import strategies as st
 from tests.unit.node.services.test_node import ALICE, delivery, expect_error, start_fake_node
 from tests.unit.node.services.test_upload import chunks, header, send
 
-from mailraft.migrate.corpus import Corpus, default_path
+from corpora import list_corpora
+from mailraft.migrate.corpus import Corpus
 from mailraft.mime.chunked_bytes import ChunkedBytes
 from mailraft.mime.parts import PARTS_MAX
 from mailraft.node.services.mime import parts as mime
@@ -21,13 +21,6 @@ from mailraft.v1 import blob_pb2, delivery_pb2
 from mailraft.wire import errors
 
 IN_PLACE = ("7bit", "8bit", "binary")
-
-
-def list_corpora() -> list[Path]:
-    """Return the paths of the bundled sample messages and, if it is available, the large corpus."""
-    named = os.environ.get("MAILRAFT_CORPUS", "")
-    beside = Path(named) if named else default_path().parents[2] / "shared" / "corpus"
-    return [default_path(), *([beside] if beside.exists() else [])]
 
 
 def walk_parts(part: blob_pb2.BodyPart) -> Iterator[blob_pb2.BodyPart]:
