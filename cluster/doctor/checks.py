@@ -10,6 +10,7 @@ from mailraft.cluster.doctor.cold_storage import check_cold_storage
 from mailraft.cluster.doctor.delivery import check_delivery
 from mailraft.cluster.doctor.disks import check_disks
 from mailraft.cluster.doctor.domains import check_domains
+from mailraft.cluster.doctor.encryption import check_encryption
 from mailraft.cluster.doctor.findings import Finding
 from mailraft.cluster.doctor.health import check_cluster
 from mailraft.cluster.doctor.host import DiagnosedHost
@@ -35,6 +36,7 @@ CHECKS: Mapping[str, Check] = {
     "certificates": check_certificates,
     "clock": check_clock,
     "disks": check_disks,
+    "encryption": check_encryption,
     "units": check_units,
     "ports": check_ports,
     "cluster": check_cluster,

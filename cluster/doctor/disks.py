@@ -11,11 +11,12 @@ from pathlib import Path
 from mailraft.cluster.doctor.findings import Finding
 from mailraft.cluster.doctor.host import DiagnosedHost, Process
 from mailraft.cluster.process.settings import MIB, GatewaySettings, NodeSettings
+from mailraft.cluster.setup.installer.paths import TEMPORARY_DIRECTORY
 from mailraft.node.engine.backend import DiskUsage
 from mailraft.node.engine.disk_space import DiskReserve, is_nearly_full
 
 FREE_BYTES_MIN = 128 * MIB  # This holds one message of the maximum size.
-UNIT_TEMPORARY_DIRECTORY = Path("/var/tmp")  # noqa: S108  # The gateway's unit sets TMPDIR to it.
+UNIT_TEMPORARY_DIRECTORY = Path(TEMPORARY_DIRECTORY)
 
 
 def check_disks(host: DiagnosedHost) -> Iterator[Finding]:

@@ -172,7 +172,8 @@ def use_environment(file: ProcessFile) -> Iterator[None]:
 
     The operator's own variables, such as MAILRAFT_SERVER, would otherwise override the settings.
     """
-    variables = _read_environment_file(file.path.with_suffix(".env"))
+    in_file = read_variables(file.path.with_suffix(".env"))
+    variables = {name: value for name, value in in_file.items() if _is_setting(name)}
     saved = {name: os.environ.pop(name) for name in list(os.environ) if _is_setting(name)}
     os.environ.update(variables)
     try:
@@ -187,8 +188,8 @@ def _is_setting(variable: str) -> bool:
     return variable.upper().startswith(ENV_PREFIX)
 
 
-def _read_environment_file(path: Path) -> dict[str, str]:
-    """Return the settings in an EnvironmentFile of systemd.exec(5). Raises SettingsError."""
+def read_variables(path: Path) -> dict[str, str]:
+    """Return the variables in an EnvironmentFile of systemd.exec(5). Raises SettingsError."""
     try:
         text = path.read_text("utf-8", errors="replace")
     except FileNotFoundError:
@@ -200,6 +201,6 @@ def _read_environment_file(path: Path) -> dict[str, str]:
         name, equals, value = (part.strip() for part in line.partition("="))
         if len(value) > 1 and value[0] == value[-1] and value[0] in "'\"":
             value = value[1:-1] if value[0] == "'" else re.sub(r'\\(["\\`$])', r"\1", value[1:-1])
-        if equals and _is_setting(name):
+        if equals and name.isidentifier():
             variables[name] = value
     return variables

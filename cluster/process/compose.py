@@ -26,6 +26,7 @@ from mailraft.cluster.control.topology.maps import ClusterMaps
 from mailraft.cluster.errors import ClusterError, ExitCode, ListenError, SettingsError
 from mailraft.cluster.ops.certs import authority
 from mailraft.cluster.process import logs
+from mailraft.cluster.process.mail_directories import enforce_encryption
 from mailraft.cluster.process.memory import apply_memory_budget, monitor_memory
 from mailraft.cluster.process.port_sharing import share_port
 from mailraft.cluster.process.settings import (
@@ -94,6 +95,7 @@ class ManagedServer(Protocol):
 def run_node(settings: NodeSettings) -> int:
     """Run a storage node until it receives a stop signal, and return the exit status."""
     check_extras(settings)
+    enforce_encryption(settings)
     key = _configure_logs(settings, process="node", node=settings.node or settings.resolve_name())
     settings = apply_memory_budget(settings)
     from mailraft.node.common.interfaces import LogCorruptError
@@ -106,6 +108,7 @@ def run_node(settings: NodeSettings) -> int:
 def run_router(settings: RouterSettings) -> int:
     """Run a router until it receives a stop signal, and return the exit status."""
     check_extras(settings)
+    enforce_encryption(settings)
     key = _configure_logs(settings, process="router")
     settings = apply_memory_budget(settings)
     return _run(_serve(lambda: _RouterProcess(settings, key), settings))
@@ -114,6 +117,7 @@ def run_router(settings: RouterSettings) -> int:
 def run_gateway(settings: GatewaySettings) -> int:
     """Run a gateway until it receives a stop signal, and return the exit status."""
     check_extras(settings)
+    enforce_encryption(settings)
     key = _configure_logs(settings, process="gateway")
     settings = apply_memory_budget(settings)
     from mailraft.cluster.process.gateway import GatewayProcess
@@ -126,6 +130,7 @@ def run_gateway(settings: GatewaySettings) -> int:
 def run_web(settings: WebSettings) -> int:
     """Run a web process until it receives a stop signal, and return the exit status."""
     check_extras(settings)
+    enforce_encryption(settings)
     key = _configure_logs(settings, process="web")
     settings = apply_memory_budget(settings)
     from mailraft.cluster.process.web import WebProcess

@@ -33,6 +33,8 @@ _DNS_NAME = re.compile(r"([a-z0-9]([a-z0-9-]*[a-z0-9])?\.)*[a-z]([a-z0-9-]*[a-z0
 _POSTFIX_KEY = re.compile(r"([^\s/=]+/[a-z-]+/)?\w[\w.-]*", re.ASCII)
 # These paths are written into systemd units and shell scripts.
 _PLAIN_PATH = re.compile(r"/[\w./@+-]+", re.ASCII)
+# The units and the commands of a host also depend on these settings of its processes.
+_HOST_WIDE_SETTINGS = {"require_encryption", "trusted_volumes"}
 _PROCESS_TABLES: dict[str, type[BaseModel]] = {
     "gateway": GatewaySettings,
     "node": NodeSettings,
@@ -71,6 +73,10 @@ def _validate_plain_path(path: str) -> str:
     return path
 
 
+def _validate_volume(path: str) -> str:
+    return path if path == "/" else _validate_plain_path(path)
+
+
 def _validate_store(store: str) -> str:
     if not store.startswith(SCHEME):
         return _validate_plain_path(store)
@@ -87,6 +93,7 @@ def _validate_postfix_key(key: str) -> str:
 PostfixKey = Annotated[str, AfterValidator(_validate_postfix_key)]
 ProcessCount = Annotated[int, Field(ge=1, le=PROCESSES_MAX)]
 Cores = Annotated[int, Field(ge=1)]
+VolumePaths = list[Annotated[str, AfterValidator(_validate_volume)]]
 Settings = Annotated[dict[str, Any], Field(default_factory=dict)]
 
 
@@ -100,6 +107,8 @@ class HostDescription(SettingsTable):
     processes: ProcessCount | None = None
     nodes: ProcessCount | None = None
     gateways: ProcessCount | None = None
+    require_encryption: bool | None = None
+    trusted_volumes: VolumePaths | None = None
     node: Settings
     gateway: Settings
     router: dict[str, Any] | None = None  # A host runs a router only if this table is present.
@@ -159,6 +168,8 @@ class Description(SettingsTable):
     jmap: bool = False
     submissions: bool = False  # This is submission on port 465, which a new description enables.
     grpc: bool = True  # Each host runs a gateway process for the gRPC API.
+    require_encryption: bool = False
+    trusted_volumes: VolumePaths = Field(default_factory=list)
     backup: BackupDescription | None = None
     node: Settings
     gateway: Settings
@@ -186,7 +197,8 @@ class Description(SettingsTable):
             **{f"hosts.{n}.": h for n, h in self.hosts.items()},
         }.items():
             for name, kind in _PROCESS_TABLES.items():
-                keys = (getattr(owner, name, None) or {}).keys() - kind.model_fields.keys()
+                own_keys = kind.model_fields.keys() - _HOST_WIDE_SETTINGS
+                keys = (getattr(owner, name, None) or {}).keys() - own_keys
                 for key in sorted(keys & Description.model_fields.keys()):
                     raise ValueError(f"{prefix}{name}.{key}: {MISPLACED_KEY}")
         return self

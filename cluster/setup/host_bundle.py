@@ -13,7 +13,7 @@ from typing import Any
 from mailraft.cluster.control.topology import mapfile
 from mailraft.cluster.errors import SettingsError
 from mailraft.cluster.process import settings
-from mailraft.cluster.setup import host_files, identities
+from mailraft.cluster.setup import encryption, host_files, identities
 from mailraft.cluster.setup.description import JMAP_PORT, Description
 from mailraft.cluster.setup.directory import SetupDirectory
 from mailraft.cluster.setup.host_plan import HostPlan
@@ -82,6 +82,7 @@ def assemble(
     system_files = host_files.system_files(
         backup_store=backup_store, jmap_port=jmap_port, routers=description.count_routers(plan.host)
     )
+    system_files |= encryption.render_files(plan, services)
     for path, content in system_files.items():
         if serves_mail or not path.startswith("/etc/fail2ban/"):
             files.add(path, content, _FOR_ALL)

@@ -88,7 +88,7 @@ def system_files(*, backup_store: str, jmap_port: int = 0, routers: int = 1) -> 
     The unit of `backup stream` is included only if `backup_store` is not empty.
     """
     units = {
-        name: _read_template(name)
+        name: read_template(name)
         for name in (
             "mailraft-node@.service",
             "mailraft-router.service",
@@ -103,14 +103,14 @@ def system_files(*, backup_store: str, jmap_port: int = 0, routers: int = 1) -> 
             .replace(f"Description=mailraft {kind}", f"Description=mailraft {kind} %i")
         )
     if backup_store:
-        template = _read_template("mailraft-backup.service")
+        template = read_template("mailraft-backup.service")
         if backup_store.startswith(SCHEME):
             template = re.sub(r"(?m)^\w+=@STORE@\n", "", template)
         units["mailraft-backup.service"] = template.replace("@STORE@", backup_store)
     files = {f"{UNIT_DIRECTORY}/{name}": text for name, text in units.items()}
-    files["/etc/logrotate.d/mailraft"] = _read_template("logrotate.conf")
+    files["/etc/logrotate.d/mailraft"] = read_template("logrotate.conf")
     # Without JMAP, its port may belong to another service of the host.
-    jail = _read_template("jail.conf").replace("@JMAP_PORT@", f",{jmap_port}" if jmap_port else "")
+    jail = read_template("jail.conf").replace("@JMAP_PORT@", f",{jmap_port}" if jmap_port else "")
     files["/etc/fail2ban/jail.d/mailraft.conf"] = jail
     files["/etc/fail2ban/filter.d/mailraft.conf"] = (
         resources.files("mailraft.gateway").joinpath("maillog/fail2ban.conf").read_text("utf-8")
@@ -120,14 +120,14 @@ def system_files(*, backup_store: str, jmap_port: int = 0, routers: int = 1) -> 
 
 def render_web_files(public_port: int) -> dict[str, bytes]:
     """Return the unit, the jail and the log rotation of the web process, by their absolute path."""
-    jail = _read_template("jail-web.conf").replace("@PORT@", str(public_port))
-    rotation = _read_template("logrotate.conf").replace("mailraft", "mailraft-web")
+    jail = read_template("jail-web.conf").replace("@PORT@", str(public_port))
+    rotation = read_template("logrotate.conf").replace("mailraft", "mailraft-web")
     return {
-        f"{UNIT_DIRECTORY}/mailraft-web.service": _read_template("mailraft-web.service").encode(),
+        f"{UNIT_DIRECTORY}/mailraft-web.service": read_template("mailraft-web.service").encode(),
         "/etc/fail2ban/jail.d/mailraft-web.conf": jail.encode(),
         "/etc/logrotate.d/mailraft-web": rotation.encode(),
     }
 
 
-def _read_template(name: str) -> str:
+def read_template(name: str) -> str:
     return resources.files("mailraft.cluster.setup").joinpath("templates", name).read_text("utf-8")

@@ -15,7 +15,7 @@ from mailraft.cluster.control.topology.addresses import split_address
 from mailraft.cluster.errors import SettingsError
 from mailraft.cluster.ops.certs import web_key
 from mailraft.cluster.process import settings
-from mailraft.cluster.setup import web_process
+from mailraft.cluster.setup import encryption, web_process
 from mailraft.cluster.setup.description import merge
 from mailraft.cluster.setup.host_plan import HostPlan
 from mailraft.cluster.setup.installer.manifest import Service, ServiceKind
@@ -100,7 +100,7 @@ def _render_nodes(plan: HostPlan, source: Path) -> Iterator[RenderedProcess]:
         yield _render(
             "node",
             node.id,
-            fixed | _build_common(f"node-{node.id}", NODE_METRICS_PORT + index),
+            fixed | _build_common(plan, f"node-{node.id}", NODE_METRICS_PORT + index),
             {"auto_rebalance": True},
             merge(common, plan.host.node),
             source,
@@ -119,7 +119,7 @@ def _render_routers(plan: HostPlan, source: Path) -> Iterator[RenderedProcess]:
         metrics_port = SECOND_ROUTER_METRICS_PORT + index - 1 if index else ROUTER_METRICS_PORT
         fixed = {
             "map_file": "map.json",
-            **_build_common(_get_file_stem("router", number), metrics_port),
+            **_build_common(plan, _get_file_stem("router", number), metrics_port),
         }
         if count > 1:  # A single router keeps its file, and so is not restarted.
             fixed["reuse_port"] = True
@@ -153,7 +153,7 @@ def _render_gateways(plan: HostPlan, source: Path) -> Iterator[RenderedProcess]:
             "reuse_port": count > 1,
             # This prevents the fallback to a client.pem that an earlier installation has left.
             "certificate": "gateway",
-            **_build_common(_get_file_stem("gateway", number), GATEWAY_METRICS_PORT + index),
+            **_build_common(plan, _get_file_stem("gateway", number), GATEWAY_METRICS_PORT + index),
         }
         yield _render("gateway", number, fixed, defaults, _omit(custom, ("grpc_",)), source)
     yield from _render_grpc_gateways(plan, defaults, custom, source)
@@ -180,7 +180,7 @@ def _render_grpc_gateways(
             "certificate": "gateway",
             # The key of a router would give every host the rights of an operator.
             "grpc_certificate": f"node-{plan.nodes[0].id}",
-            **_build_common(_get_file_stem("gateway", instance), GRPC_METRICS_PORT + index),
+            **_build_common(plan, _get_file_stem("gateway", instance), GRPC_METRICS_PORT + index),
         }
         own_defaults["grpc_address"] = plan.host.format_address(next(ports))
         yield _render("gateway", instance, fixed, own_defaults, own_custom, source)
@@ -215,7 +215,7 @@ def _render_web(plan: HostPlan, source: Path) -> RenderedProcess:
         "domains": description.domains,
         "recipient_delimiter": description.recipient_delimiter,
         "web_key_file": web_key.FILE_NAME,
-        **_build_common("web", WEB_METRICS_PORT),
+        **_build_common(plan, "web", WEB_METRICS_PORT),
         "audit_file": f"{WEB_LOG_DIRECTORY}/web.audit.jsonl",
     }
     defaults = web_process.build_defaults(description, custom)
@@ -243,16 +243,19 @@ def _render_backup(plan: HostPlan) -> RenderedProcess:
         "MAILRAFT_CERTS": f"{SETTINGS_DIRECTORY}/certs/backup.pem",
         "BACKUP_OPTIONS": options,
     }
+    for name, value in encryption.build_settings(plan).items():
+        variables[settings.ENV_PREFIX + name.upper()] = json.dumps(value)
     service = Service(unit="mailraft-backup.service", kind="backup", inputs=(path,))
     return RenderedProcess(service, {path: _format_environment(variables)})
 
 
-def _build_common(stem: str, metrics_port: int) -> dict[str, Any]:
+def _build_common(plan: HostPlan, stem: str, metrics_port: int) -> dict[str, Any]:
     return {
         "certs_folder": "certs",
         "log_key_file": "log.key",
         "audit_file": f"{LOG_DIRECTORY}/{stem}.audit.jsonl",
         "metrics_address": f"127.0.0.1:{metrics_port}",
+        **encryption.build_settings(plan),
     }
 
 

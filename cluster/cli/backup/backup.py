@@ -29,6 +29,7 @@ from mailraft.cluster.cli.output import (
 from mailraft.cluster.cli.quantities import make_duration_parser, parse_mebibytes
 from mailraft.cluster.cli.session import CommandSession, DryRunOption, admin_command
 from mailraft.cluster.errors import SettingsError
+from mailraft.cluster.volumes.commands import check_backup_store
 from mailraft.common.progress import show_progress
 
 if TYPE_CHECKING:
@@ -93,6 +94,7 @@ async def create(
     from mailraft.cluster.backup.node_client import BackupNodeClient
     from mailraft.cluster.backup.stores.opening import open_backup_store
 
+    check_backup_store(store, key_file)
     async with BackupNodeClient(
         await session.operator.map(), session.node_credentials, session.operator.map
     ) as nodes:
@@ -167,6 +169,7 @@ async def stream(
         raise SettingsError("--keep-weekly and --keep-monthly need --keep, whose default keeps all")
     if verify_rate < 1:
         raise SettingsError("--verify-rate must be at least 1 MiB/s")
+    check_backup_store(store, key_file)
     schedule = BackupSchedule(base_every * 3600, keep, keep_weekly, keep_monthly)
     if dry_run:
         cluster_id = (await session.operator.map()).cluster_id

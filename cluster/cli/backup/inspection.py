@@ -26,6 +26,7 @@ from mailraft.cluster.cli.output import (
     report_errors,
 )
 from mailraft.cluster.errors import ExitCode
+from mailraft.cluster.volumes.commands import check_temporary_files
 from mailraft.common.progress import show_progress
 
 if TYPE_CHECKING:
@@ -123,6 +124,7 @@ def verify(
 
     start_s = time.monotonic()
     with report_errors(output):
+        check_temporary_files(scratch)
         backup_store, cluster_id = open_store(store, of, key_file)
         total = sum(size_bytes for _, size_bytes in backup_store.list(""))
         with show_progress("verifying", total) as bar:

@@ -27,6 +27,7 @@ from mailraft.cluster.cli.output import Output, fail, print_text
 from mailraft.cluster.cli.quantities import parse_time_ms
 from mailraft.cluster.cli.session import CommandSession, DryRunOption, admin_command
 from mailraft.cluster.errors import ExitCode
+from mailraft.cluster.volumes.commands import check_temporary_files
 from mailraft.common.progress import show_progress
 
 if TYPE_CHECKING:
@@ -150,6 +151,7 @@ async def restore_account(
         raise typer.BadParameter("--before-recovery cannot be combined with --at or --backup")
     if mailbox is not None and requeue:
         raise typer.BadParameter("--mailbox and --requeue cannot be combined")
+    check_temporary_files(scratch)
     start_s = time.monotonic()
     backup_store, cluster_id = await asyncio.to_thread(open_store, store, of, key_file)
     async with _open_target(session) as target:
@@ -234,6 +236,7 @@ async def restore_cluster(
     from mailraft.cluster.ops.revocations import RevocationRestoreResult
     from mailraft.wire import expiry
 
+    check_temporary_files(scratch)
     start_s = time.monotonic()
     backup_store, cluster_id = await asyncio.to_thread(open_store, store, of, key_file)
     manifests, _ = await asyncio.to_thread(list_intact_backups, backup_store, cluster_id)

@@ -16,6 +16,7 @@ from mailraft.cluster.cli.mail.domain_table import load_domain_table
 from mailraft.cluster.cli.mail.web_options import WebKeyOption, open_records
 from mailraft.cluster.cli.output import emit, print_warnings
 from mailraft.cluster.cli.session import CommandSession, DryRunOption, YesOption, client_command
+from mailraft.cluster.volumes.commands import check_temporary_files
 from mailraft.common.errors import SettingsError
 from mailraft.common.progress import show_progress
 from mailraft.wire.addresses import unicode_domain
@@ -141,6 +142,7 @@ async def rename(
         await domains.abandon_domain_rename(client, old, new, operator=session.find_admin_client())
         session.print_result(f"abandoned {old}→{new}", {"domain": old, "abandoned": new})
         return
+    check_temporary_files()
     operator = session.find_admin_client()
     context = await load_admin_context(session)
     result = await domain_renames.preview_domain_rename(context, old, new, operator=operator)

@@ -13,6 +13,7 @@ from mailraft.cluster.cli.mail.uidl_options import GatewayUidlFormatOption, chec
 from mailraft.cluster.cli.output import Output, emit, fail, print_dry_run_notice, print_text
 from mailraft.cluster.cli.session import CommandSession, DryRunOption, client_command
 from mailraft.cluster.errors import ExitCode, SettingsError, UnreachableError
+from mailraft.cluster.volumes.commands import check_output_directory
 from mailraft.common.file_status import exists
 from mailraft.migrate.files import (
     HIDDEN_INDEX_NAME,
@@ -83,6 +84,7 @@ async def export(
         raise SettingsError(
             "specify either an account or --all", "mailraft mail export ACCOUNT FOLDER"
         )
+    check_output_directory(folder, "export directory")
     unavailable_shards: list[str] = []
     if pattern is not None:
         accounts, unavailable_shards = await _list_available_accounts(session, pattern)

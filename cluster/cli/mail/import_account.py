@@ -23,6 +23,7 @@ from mailraft.client import AsyncClient, Consistency
 from mailraft.cluster.cli.mail.uidl_options import IMAP_UIDL_NOTE, needs_guids
 from mailraft.cluster.cli.output import print_warnings
 from mailraft.cluster.errors import ClusterError
+from mailraft.cluster.volumes.commands import check_import_state
 from mailraft.common.file_status import is_file
 from mailraft.common.progress import show_progress
 from mailraft.migrate.document_files import list_companion_files
@@ -109,10 +110,11 @@ async def import_account(
         is_move=options.must_continue,
     )
     is_confirmed = options.again and not is_bulk
+    state_path = await _choose_state(state, path, account)
     open_state = ImportState.open_copy if options.dry_run else ImportState.open
     with (
         contextlib.closing(server) if server else contextlib.nullcontext(),
-        open_state(state or choose_state_path(path, account), account) as import_state,
+        open_state(state_path, account) as import_state,
     ):
         message_source = server or FileSource(
             path, import_state.max_bytes, options.dialect, excluded
@@ -160,6 +162,13 @@ async def import_account(
                     on_interruption(importer.report)
                 raise
     return importer.report
+
+
+async def _choose_state(requested: Path | None, source: Path, account: str) -> Path:
+    """Return the path of the state file. Raises ClusterError if it lacks required encryption."""
+    path = requested or choose_state_path(source, account)
+    await asyncio.to_thread(check_import_state, path)
+    return path
 
 
 async def _create_account(

@@ -22,6 +22,7 @@ from mailraft.cluster.cli.output import fail
 from mailraft.cluster.cli.password_input import PasswordStdinOption, read_password_line
 from mailraft.cluster.cli.session import CommandSession, DryRunOption, client_command
 from mailraft.cluster.errors import ExitCode, SettingsError
+from mailraft.cluster.volumes.commands import check_temporary_files
 from mailraft.migrate.files import MboxDialect
 
 
@@ -167,6 +168,7 @@ async def import_(
         raise SettingsError(
             "--password-stdin cannot be combined with --password-file or --token-file", "omit one"
         )
+    check_temporary_files()
     options = ImportOptions(
         dry_run=dry_run,
         password=read_password_line() if password_stdin else "",

@@ -11,6 +11,7 @@ from mailraft.accounts.administration.context import AdminContext
 from mailraft.client import AsyncClient
 from mailraft.cluster.cli.mail.import_account import ImportOptions, import_account
 from mailraft.cluster.errors import SettingsError
+from mailraft.cluster.volumes.commands import check_temporary_files
 from mailraft.migrate.comparison.account import AccountComparison, compare_account
 from mailraft.migrate.comparison.digests import ContentDigests
 from mailraft.migrate.document_files import list_companion_files
@@ -39,7 +40,8 @@ class OldMailboxes:
     """The mailboxes that some accounts have on the old server."""
 
     def __init__(self, options: OldServerOptions, names: Sequence[str]) -> None:
-        """Expand the templates, and obtain the password. Raises SettingsError."""
+        """Expand the templates, and obtain the password. Raises ClusterError."""
+        check_temporary_files()
         self._locations = _expand(options.location, names)
         self._states = _expand(options.state, names)
         self._scripts = _expand(options.sieve, names)

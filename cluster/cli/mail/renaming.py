@@ -14,6 +14,7 @@ from mailraft.cluster.cli.mail.admin_context import load_admin_context
 from mailraft.cluster.cli.mail.domain_table import load_extended_table
 from mailraft.cluster.cli.output import emit, print_text, print_warnings
 from mailraft.cluster.cli.session import CommandSession, DryRunOption, YesOption, client_command
+from mailraft.cluster.volumes.commands import check_temporary_files
 from mailraft.common.errors import SettingsError
 from mailraft.common.progress import show_progress
 
@@ -60,6 +61,7 @@ async def rename(
         )
         session.print_result(f"abandoned {account}→{new}", {"account": account, "abandoned": new})
         return
+    check_temporary_files()
     result = await renaming.preview_account_rename(
         client, account, new, operator=operator, domains=local
     )

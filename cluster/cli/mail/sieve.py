@@ -17,6 +17,7 @@ from mailraft.cluster.cli.mail.domain_table import load_domain_table, warn_if_no
 from mailraft.cluster.cli.output import Output, emit, emit_json, fail, print_text, sanitize
 from mailraft.cluster.cli.session import CommandSession, DryRunOption, client_command
 from mailraft.cluster.errors import ExitCode, SettingsError
+from mailraft.cluster.volumes.commands import check_temporary_files
 
 if TYPE_CHECKING:
     from mailraft.accounts.scripts.store import AccountScripts
@@ -323,6 +324,7 @@ async def filter_stored_mail(
     from mailraft.gateway.filtering.stored_mail import StoredMailFilter
 
     _check_script_choice(name, script_file)
+    check_temporary_files()
     options = await _load_filter_options(session, config)
     client, level = session.client, Consistency.LINEARIZABLE
     with _report_refusals(session):

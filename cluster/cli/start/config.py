@@ -77,6 +77,7 @@ def check(
             )
             typer.echo()
         preflight.check(loaded)
+        preflight.check_encryption(loaded)
         warnings = preflight.collect_warnings(loaded)
     if output is Output.TABLE:
         for warning in warnings:

@@ -115,6 +115,15 @@ def setup(
             show_default=False,
         ),
     ] = None,
+    require_encryption: Annotated[
+        bool | None,
+        typer.Option(
+            "--require-encryption/--no-require-encryption",
+            help="Start a service only if it writes mail to encrypted volumes. Default: the "
+            "description stays as it is, and a new one does not require them.",
+            show_default=False,
+        ),
+    ] = None,
     assignments: Annotated[
         list[str] | None,
         _option(
@@ -194,6 +203,7 @@ def setup(
             "shards": shards,
             "hosts": _parse_hosts(hosts or [], witnesses or []) or None,
             "backup": backup and _parse_backup(backup),
+            "require_encryption": require_encryption,
             "web": {} if web else None,
         }
         if web is False:

@@ -165,6 +165,7 @@ def up(
     """
     from mailraft.cluster.local.cluster import LocalOptions
     from mailraft.cluster.process.settings.fields import find_missing_web_module
+    from mailraft.cluster.volumes.commands import check_output_directory
 
     if find_spec("rocksdict") is None:  # Report this here rather than in a node's log.
         raise ModuleNotFoundError(name="rocksdict")
@@ -209,6 +210,7 @@ def up(
             listen_all=listen_all,
             processes=processes,
         )
+        check_output_directory(folder, "cluster directory")
         asyncio.run(_run(folder, options, output))
 
 

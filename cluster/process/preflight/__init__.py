@@ -7,6 +7,7 @@ running with the same settings.
 from __future__ import annotations
 
 import asyncio
+import os
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -19,6 +20,7 @@ from mailraft.cluster.control.topology.addresses import is_loopback, split_addre
 from mailraft.cluster.errors import ClusterError, SettingsError
 from mailraft.cluster.ops.certs import authority
 from mailraft.cluster.process import compose
+from mailraft.cluster.process.mail_directories import get_policy, list_mail_directories
 from mailraft.cluster.process.preflight import certificates, files, listeners
 from mailraft.cluster.process.settings import (
     ENV_PREFIX,
@@ -37,7 +39,7 @@ from mailraft.wire.credentials import AnyCredentials, Credentials
 from mailraft.wire.server.access import Role
 
 # MAILRAFT_* variables that configure the CLI rather than a server process.
-CLI_VARIABLES = {"server", "certs", "cluster"}
+CLI_VARIABLES = {"server", "certs", "cluster", "require_encryption", "trusted_volumes"}
 
 
 def check(settings: ProcessSettings) -> None:
@@ -77,6 +79,12 @@ def check(settings: ProcessSettings) -> None:
     if settings.audit_file is not None:
         files.check_audit_file(settings.audit_file, data_directory)
     listeners.check_listeners(settings)
+
+
+def check_encryption(settings: ProcessSettings) -> None:
+    """Raise SettingsError if `require_encryption` would keep the process from starting."""
+    with _attribute_errors("require_encryption"):
+        get_policy(settings).check(list_mail_directories(settings, os.environ))
 
 
 def _check_cold_files(settings: NodeSettings) -> None:

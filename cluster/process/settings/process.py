@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Annotated, Literal, Self
 
-from pydantic import Field, model_validator
+from pydantic import AfterValidator, Field, model_validator
 from pydantic_settings import BaseSettings, PydanticBaseSettingsSource, SettingsConfigDict
 
 from mailraft.cluster.control.topology.addresses import is_loopback
@@ -32,6 +32,12 @@ CertificateName = Annotated[
         "must be at most 63 characters of a-z, 0-9 and -, without a directory or .pem",
     ),
 ]
+
+
+def _require_absolute(path: Path) -> Path:
+    if not path.is_absolute():
+        raise ValueError("must be an absolute path")
+    return path
 
 
 class ProcessSettings(BaseSettings):
@@ -90,6 +96,16 @@ class ProcessSettings(BaseSettings):
     It records rejected requests, operator actions, operator access to mail, password and alias
     changes, account updates and deletions, and gateway logins. If unset, a node uses audit.jsonl in
     its `data_dir`, and other processes use their regular log.
+    """
+    require_encryption: bool = False
+    """Do not start while a directory to which this process writes mail is unencrypted or not
+    mounted, and write no core dump.
+    """
+    trusted_volumes: list[Annotated[Path, AfterValidator(_require_absolute)]] = Field(
+        default_factory=list
+    )
+    """Mount points and swap devices that `require_encryption` accepts as encrypted, such as cloud
+    volumes that the provider encrypts. Each must be mounted before mail is written below it.
     """
     trace_address: Address | None = None
     """HOST:PORT of an OpenTelemetry collector that accepts OTLP over gRPC.

@@ -9,9 +9,11 @@ TLS_CERTIFICATE = f"{SETTINGS_DIRECTORY}/tls/fullchain.pem"
 TLS_KEY = f"{SETTINGS_DIRECTORY}/tls/privkey.pem"
 LOG_DIRECTORY = "/var/log/mailraft"
 DATA_DIRECTORY = "/var/lib/mailraft"
+TEMPORARY_DIRECTORY = "/var/tmp"  # noqa: S108  # The units set TMPDIR to it.
 STATE_DIRECTORY = f"{DATA_DIRECTORY}/installer"
 FAIL2BAN_DIRECTORY = "/etc/fail2ban"
 UNIT_DIRECTORY = "/etc/systemd/system"
+SURVEY_UNIT = "mailraft-volumes.service"
 # The web process shares no file with the others, so that neither can read the other's keys.
 WEB_USER = "mailraft-web"
 WEB_SETTINGS_DIRECTORY = "/etc/mailraft-web"

@@ -13,9 +13,18 @@ from pathlib import Path
 from .context import Installation, compute_fingerprint
 from .errors import InstallError, QuorumError, RefusedError
 from .manifest import Service
-from .paths import TLS_CERTIFICATE, TLS_KEY, UNIT_DIRECTORY, USER, get_user
+from .paths import (
+    SURVEY_UNIT,
+    TEMPORARY_DIRECTORY,
+    TLS_CERTIFICATE,
+    TLS_KEY,
+    UNIT_DIRECTORY,
+    USER,
+    get_user,
+)
 
 QUORUM_MODULE = "mailraft.cluster.setup.quorum"
+SURVEY_MODULE = "mailraft.cluster.volumes.survey"
 _POLL_S = 0.5
 # A process of a running cluster is usually ready within this time after it has started to serve.
 _READY_GRACE_S = 10.0
@@ -87,12 +96,17 @@ class ServicePlan:
             self._read(each) for each in sorted(paths) if each.endswith((".pem", ".key"))
         )
         checks_all = certificates != self._run.state.checked_certificates
+        if f"{UNIT_DIRECTORY}/{SURVEY_UNIT}" in paths:
+            # The checks need its answers, but the unit stays only if they pass.
+            self._host.run(f"{self._directory}/bin/python", "-I", "-m", SURVEY_MODULE)
+        # The TMPDIR of whoever runs the installer is not the one that a service will use.
+        unit_variables = {"TMPDIR": TEMPORARY_DIRECTORY}
         for service in self._services:
             if service.config and (checks_all or self._find_reason_to_start(service)):
                 result = self._host.try_run(
                     *(f"{self._directory}/bin/mailraft", "config", "check", service.config),
                     user=get_user(service.config),
-                    environment=self._read_environment(service),
+                    environment=unit_variables | self._read_environment(service),
                 )
                 if result.returncode:
                     raise RefusedError(

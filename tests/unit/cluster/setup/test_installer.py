@@ -392,3 +392,24 @@ def test_a_bundle_runs_by_itself_and_detects_damage(tmp_path: Path) -> None:
     bundle.path.write_bytes(content[:-1])
     result = subprocess.run(["sh", bundle.path, "--help"], capture_output=True, check=False)
     assert (result.returncode, b"is incomplete" in result.stderr) == (2, True)
+
+
+def test_the_volumes_are_surveyed_before_the_settings_are_checked(
+    host: SimulatedHost, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Otherwise a host that needs the survey could never install the unit that makes it."""
+    commands = []
+    try_run = host.try_run
+
+    def record(*command: str, **options: Any) -> Any:
+        commands.append(" ".join(command))
+        return try_run(*command, **options)
+
+    monkeypatch.setattr(host, "try_run", record)
+    files = {
+        "/etc/systemd/system/mailraft-volumes.service": "[Unit]\n",
+        NODE_CONFIG: "node = 1 #\n",
+    }
+    install(host, _bundle(tmp_path, files, serial=2))
+    relevant = [each for each in commands if "volumes.survey" in each or "config check" in each]
+    assert ["survey" in each for each in relevant] == [True, False]
