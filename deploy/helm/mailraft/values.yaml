@@ -23,6 +23,14 @@ openshift: false
 # runAsGroup and fsGroup are 10001. A pod needs an fsGroup to read its Secrets.
 podSecurityContext: {}
 
+encryption:
+  # Whether a pod starts only if it writes mail to encrypted volumes. Its /tmp is then a volume of
+  # node.storage.className instead of a directory of the worker.
+  required: false
+  # The mount points whose volumes the provider encrypts: /var/lib/mailraft, /tmp and /backup.
+  trustedVolumes: []
+  temporarySize: 20Gi
+
 init:
   # Whether an installation runs `mailraft cluster init`.
   enabled: true

@@ -11,6 +11,7 @@ from tests.system.kubernetes.programs import CHART, ROOT, find_program, run
 
 from mailraft.cluster.kubernetes.release import list_node_names, parse_release
 from mailraft.cluster.process import settings
+from mailraft.cluster.volumes.policy import load_command_policy
 from mailraft.wire.server import privileges
 
 pytestmark = pytest.mark.slow
@@ -83,6 +84,28 @@ async def test_settings_reach_the_processes():
         load("web", settings.WebSettings),
     ):
         assert frontend.ldap.model_dump(include=set(LDAP)) == LDAP
+
+
+async def test_encryption_covers_the_pods_that_write_mail():
+    """They get the settings, and a temporary directory of the nodes' storage class."""
+    assert "ephemeral" not in await _render()
+    objects = await _render_objects(
+        "--set=encryption.required=true,node.storage.className=locked",
+        "--set=encryption.trustedVolumes={/tmp}",
+    )
+    covered = set()
+    for pod in _list_pods(objects):
+        [container] = pod["containers"]
+        [volume] = (each for each in pod["volumes"] if each["name"] == "tmp")
+        variables = {each["name"]: each.get("value") for each in container.get("env", ())}
+        policy = load_command_policy(variables)
+        assert policy.require_encryption == ("ephemeral" in volume)
+        if policy.require_encryption:
+            covered.add(container["name"])
+            assert policy.trusted_volumes == [Path(variables["TMPDIR"])]
+            claim = volume["ephemeral"]["volumeClaimTemplate"]["spec"]
+            assert claim["storageClassName"] == "locked"
+    assert covered == {"node", "gateway", "grpc-gateway", "web", "backup", "toolbox"}
 
 
 async def test_a_pod_is_the_host_of_its_nodes():

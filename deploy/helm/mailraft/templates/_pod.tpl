@@ -20,6 +20,16 @@ which is YAML with these optional keys:
   {{- /* Unlike a ConfigMap, an annotation gives new settings only to the pods that were replaced. */ -}}
   {{- $_ := set $annotations "mailraft/settings" (include "mailraft.settings" (dict "pod" $pod "custom" .values.settings "component" .component)) -}}
 {{- end -}}
+{{- /* An upgrade with --reuse-values may lack this table. Routers and jobs write no mail. */ -}}
+{{- $encryption := .root.Values.encryption | default dict -}}
+{{- $writesMail := has .component (list "node" "gateway" "grpc-gateway" "web" "backup" "toolbox") -}}
+{{- $needsEncryption := and $encryption.required $writesMail -}}
+{{- $env := $pod.env | default list -}}
+{{- if $needsEncryption -}}
+  {{- $env = append $env (dict "name" "MAILRAFT_REQUIRE_ENCRYPTION" "value" "true") -}}
+  {{- $env = append $env (dict "name" "MAILRAFT_TRUSTED_VOLUMES" "value" ($encryption.trustedVolumes | default list | toJson)) -}}
+  {{- $env = append $env (dict "name" "TMPDIR" "value" "/tmp") -}}
+{{- end -}}
 {{- $spec := merge ($pod.spec | default dict) (pick .values "tolerations" "priorityClassName" "serviceAccountName") -}}
 {{- $nodeSelector := deepCopy (.values.nodeSelector | default dict) -}}
 {{- with .zone }}{{ $_ := set $nodeSelector "topology.kubernetes.io/zone" . }}{{ end -}}
@@ -73,7 +83,7 @@ spec:
         readOnlyRootFilesystem: true
         capabilities: {drop: [ALL]}
       resources: {{- toYaml $.values.resources | nindent 8 }}
-      {{- with concat ($pod.env | default list) (.env | default list) ($.values.env | default list) }}
+      {{- with concat $env (.env | default list) ($.values.env | default list) }}
       env: {{- toYaml . | nindent 8 }}
       {{- end }}
       {{- with concat ($pod.envFrom | default list) ($.values.envFrom | default list) }}
@@ -119,7 +129,20 @@ spec:
         {{- with $.values.extraVolumeMounts }}{{ toYaml . | nindent 8 }}{{ end }}
     {{- end }}
   volumes:
+    {{- if $needsEncryption }}
+    - name: tmp
+      ephemeral:
+        volumeClaimTemplate:
+          spec:
+            accessModes: [ReadWriteOnce]
+            {{- with .root.Values.node.storage.className }}
+            storageClassName: {{ quote . }}
+            {{- end }}
+            resources:
+              requests: {storage: {{ $encryption.temporarySize | default "20Gi" | quote }}}
+    {{- else }}
     - {name: tmp, emptyDir: {}}
+    {{- end }}
     {{- if $pod.settings }}
     - name: settings
       downwardAPI:
