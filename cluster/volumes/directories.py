@@ -136,13 +136,13 @@ def _require_mounts(
 
 
 def _require_encryption(path: Path, where: str, inspector: EncryptionInspector) -> str:
-    verdict = inspector.inspect_path(path)
-    if verdict.is_encrypted:
-        return verdict.reason
+    status = inspector.inspect_path(path)
+    if status.is_encrypted:
+        return status.reason
     resolved = resolve(path)
     points = (each for each in (resolved, *resolved.parents) if inspector.mounts.find_volume(each))
     raise VolumeNotEncryptedError(
-        f"{where} is not known to be encrypted: {verdict.reason}",
+        f"{where} is not known to be encrypted: {status.reason}",
         f"mount an encrypted volume there; if the provider encrypts the volume "
         f"{next(points, '/')}, add that path to trusted_volumes ({_GUIDE})",
     )

@@ -10,6 +10,7 @@ from pathlib import Path
 
 from mailraft.cluster.volumes.mounts import Mount, MountTable, SwapArea, read_swap_areas
 from mailraft.cluster.volumes.survey import SURVEY_ADVICE, Survey, read_attribute
+from mailraft.common import file_status
 
 # cryptsetup also gives the prefix CRYPT- to VERITY, INTEGRITY and SUBDEV, which do not encrypt.
 _CRYPT_UUID = re.compile(r"CRYPT-(LUKS\d|PLAIN|LOOPAES|TCRYPT|BITLK|FVAULT2)-")
@@ -17,7 +18,7 @@ _NULL_CIPHER = "cipher_null"
 
 
 @dataclass(frozen=True, slots=True)
-class Verdict:
+class EncryptionStatus:
     """Whether data is encrypted before it reaches a disk. What is unknown counts as unencrypted."""
 
     is_encrypted: bool
@@ -40,45 +41,49 @@ class EncryptionInspector:
         self._trusted_devices = {mount.device: each for each, mount in volumes.items() if mount}
         self._pending: set[str] = set()
 
-    def inspect_path(self, path: Path) -> Verdict:
+    def inspect_path(self, path: Path) -> EncryptionStatus:
         """Judge the file system on which a path lies, or on which it would be created."""
         mount = self.mounts.find(resolve(path))
         if mount is None:
-            return Verdict(False, "its mount is not visible to this process")
+            return EncryptionStatus(False, "its mount is not visible to this process")
         if point := self._trusted_devices.get(mount.device):
-            return Verdict(True, f"trusted_volumes names {point}")
+            return EncryptionStatus(True, f"trusted_volumes names {point}")
         if mount.device in self._pending:
-            return Verdict(False, f"the storage of {mount.point} is not visible to this process")
+            return EncryptionStatus(
+                False, f"the storage of {mount.point} is not visible to this process"
+            )
         self._pending.add(mount.device)
         try:
             return self._inspect_mount(mount)
         finally:
             self._pending.remove(mount.device)
 
-    def inspect_swap(self) -> Verdict:
+    def inspect_swap(self) -> EncryptionStatus:
         areas = read_swap_areas(self._root / "proc/swaps")
         if not areas:
-            return Verdict(True, "there is no swap")
+            return EncryptionStatus(True, "there is no swap")
         return _require_all(map(self._inspect_swap_area, areas))
 
-    def _inspect_swap_area(self, area: SwapArea) -> Verdict:
+    def _inspect_swap_area(self, area: SwapArea) -> EncryptionStatus:
         if area.path in self._trusted:
-            verdict = Verdict(True, "trusted_volumes names it")
+            status = EncryptionStatus(True, "trusted_volumes names it")
         elif area.is_file:
-            verdict = self._inspect_backing_path(area.path)
+            status = self._inspect_backing_path(area.path)
         else:
-            verdict = self._inspect_device_file(area.path)
-        return Verdict(verdict.is_encrypted, f"swap on {area.path}: {verdict.reason}")
+            status = self._inspect_device_file(area.path)
+        return EncryptionStatus(status.is_encrypted, f"swap on {area.path}: {status.reason}")
 
-    def _inspect_mount(self, mount: Mount) -> Verdict:
+    def _inspect_mount(self, mount: Mount) -> EncryptionStatus:
         match mount.type:
             case "ramfs":
-                return Verdict(True, "ramfs is never written to a disk")
+                return EncryptionStatus(True, "ramfs is never written to a disk")
             case "tmpfs" if "noswap" in mount.options:
-                return Verdict(True, "tmpfs with noswap is never written to a disk")
+                return EncryptionStatus(True, "tmpfs with noswap is never written to a disk")
             case "tmpfs":
                 swap = self.inspect_swap()
-                return Verdict(swap.is_encrypted, f"tmpfs depends on swap, and {swap.reason}")
+                return EncryptionStatus(
+                    swap.is_encrypted, f"tmpfs depends on swap, and {swap.reason}"
+                )
             case "overlay" if "upperdir" in mount.options:
                 return self._inspect_backing_path(Path(mount.options["upperdir"]))
             case "btrfs":
@@ -88,48 +93,54 @@ class EncryptionInspector:
             case _:
                 return self._inspect_single_device(mount)
 
-    def _inspect_single_device(self, mount: Mount) -> Verdict:
+    def _inspect_single_device(self, mount: Mount) -> EncryptionStatus:
         device = self._root / "sys/dev/block" / mount.device
         # The device number of these file systems names only one of their devices.
         has_other_devices = mount.type == "bcachefs" or "rtdev" in mount.options
-        if has_other_devices or not device.exists():
-            return Verdict(False, f"the disks of this {mount.type} file system are unknown")
+        if has_other_devices or not file_status.exists(device):
+            return EncryptionStatus(
+                False, f"the disks of this {mount.type} file system are unknown"
+            )
         return self._inspect_device(device)
 
-    def _inspect_backing_path(self, path: Path) -> Verdict:
+    def _inspect_backing_path(self, path: Path) -> EncryptionStatus:
         """Judge a path that the kernel has named, possibly for another mount namespace."""
         if not path.is_absolute() or not os.path.exists(path):  # noqa: PTH110  # EACCES
-            return Verdict(False, f"it is stored in {path}, which this process cannot see")
+            return EncryptionStatus(False, f"it is stored in {path}, which this process cannot see")
         return self.inspect_path(path)
 
-    def _inspect_btrfs(self, mount: Mount) -> Verdict:
+    def _inspect_btrfs(self, mount: Mount) -> EncryptionStatus:
         """Judge all devices of the file system, of which the mount table names only one."""
         device = self._find_device(Path(mount.source))
         for members in self._root.glob("sys/fs/btrfs/*/devices"):
-            if device is not None and (members / device.name).exists():
+            if device is not None and file_status.exists(members / device.name):
                 return _require_all(map(self._inspect_device, sorted(members.iterdir())))
-        return Verdict(False, f"the devices of the btrfs file system on {mount.source} are unknown")
+        return EncryptionStatus(
+            False, f"the devices of the btrfs file system on {mount.source} are unknown"
+        )
 
-    def _inspect_zfs(self, dataset: str) -> Verdict:
+    def _inspect_zfs(self, dataset: str) -> EncryptionStatus:
         encryption = self._survey.find_zfs_encryption(dataset)
         if encryption is None:
-            return Verdict(False, f"`zfs get encryption {dataset}` failed ({SURVEY_ADVICE})")
+            return EncryptionStatus(
+                False, f"`zfs get encryption {dataset}` failed ({SURVEY_ADVICE})"
+            )
         if encryption.startswith("aes-"):
-            return Verdict(True, f"ZFS encrypts {dataset} with {encryption}")
-        verdicts = [
+            return EncryptionStatus(True, f"ZFS encrypts {dataset} with {encryption}")
+        statuses = [
             self._inspect_device_file(each)
             if each.is_relative_to("/dev")
             else self._inspect_backing_path(each)
             for each in self._survey.list_pool_devices(dataset.partition("/")[0])
         ]
-        if verdicts and all(each.is_encrypted for each in verdicts):
-            return _require_all(verdicts)
-        return Verdict(False, f"the ZFS dataset {dataset} has encryption={encryption}")
+        if statuses and all(each.is_encrypted for each in statuses):
+            return _require_all(statuses)
+        return EncryptionStatus(False, f"the ZFS dataset {dataset} has encryption={encryption}")
 
-    def _inspect_device_file(self, path: Path) -> Verdict:
+    def _inspect_device_file(self, path: Path) -> EncryptionStatus:
         device = self._find_device(path)
         if device is None:
-            return Verdict(False, f"{path} is not in /sys/class/block")
+            return EncryptionStatus(False, f"{path} is not in /sys/class/block")
         return self._inspect_device(device)
 
     def _find_device(self, path: Path) -> Path | None:
@@ -139,20 +150,20 @@ class EncryptionInspector:
             mapped = devices.glob("dm-*")
             return next((d for d in mapped if read_attribute(d / "dm/name") == path.name), None)
         device = devices / resolve(path).name
-        return device if device.exists() else None
+        return device if file_status.exists(device) else None
 
-    def _inspect_device(self, link: Path) -> Verdict:
+    def _inspect_device(self, link: Path) -> EncryptionStatus:
         """Judge a block device, which is encrypted by dm-crypt or by all devices below it."""
         device = link.resolve()
-        if (device / "partition").exists():
+        if file_status.exists(device / "partition"):
             return self._inspect_device(device.parent)
-        own = self._inspect_mapping(device) if (device / "dm").exists() else None
+        own = self._inspect_mapping(device) if file_status.exists(device / "dm") else None
         if own is not None and own.is_encrypted:
             return own
         lower = self._inspect_lower_layer(device)
         return lower if lower.is_encrypted or own is None else own
 
-    def _inspect_lower_layer(self, device: Path) -> Verdict:
+    def _inspect_lower_layer(self, device: Path) -> EncryptionStatus:
         if lower_devices := sorted(device.glob("slaves/*")):
             return _require_all(map(self._inspect_device, lower_devices))
         if backing_file := read_attribute(device / "loop/backing_file"):
@@ -160,11 +171,11 @@ class EncryptionInspector:
         if device.name.startswith("zram"):
             writeback = read_attribute(device / "backing_dev")
             if writeback in ("", "none"):
-                return Verdict(True, f"{device.name} is in memory")
+                return EncryptionStatus(True, f"{device.name} is in memory")
             return self._inspect_device_file(Path(writeback))
-        return Verdict(False, f"/dev/{device.name} is written without dm-crypt")
+        return EncryptionStatus(False, f"/dev/{device.name} is written without dm-crypt")
 
-    def _inspect_mapping(self, device: Path) -> Verdict | None:
+    def _inspect_mapping(self, device: Path) -> EncryptionStatus | None:
         """Judge a device of the device mapper by itself, or return None if it is not dm-crypt."""
         name = f"/dev/mapper/{read_attribute(device / 'dm/name')}"
         ciphers = self._survey.find_ciphers(device)
@@ -173,14 +184,14 @@ class EncryptionInspector:
                 return None
             if self._is_null_cipher_in_use():
                 problem = f"a null cipher is in use, and only root can read the cipher of {name}"
-                return Verdict(False, f"{problem} ({SURVEY_ADVICE})")
+                return EncryptionStatus(False, f"{problem} ({SURVEY_ADVICE})")
         elif not any(ciphers):
             return None
         elif not all(ciphers):
-            return Verdict(False, f"only a part of {name} is encrypted")
+            return EncryptionStatus(False, f"only a part of {name} is encrypted")
         elif any(_NULL_CIPHER in each for each in ciphers):
-            return Verdict(False, f"{name} has a null cipher")
-        return Verdict(True, f"dm-crypt encrypts {name}")
+            return EncryptionStatus(False, f"{name} has a null cipher")
+        return EncryptionStatus(True, f"dm-crypt encrypts {name}")
 
     def _is_null_cipher_in_use(self) -> bool:
         """Return whether any part of the kernel, such as dm-crypt or IPsec, holds a null cipher."""
@@ -197,10 +208,10 @@ def resolve(path: Path) -> Path:
     return Path(os.path.realpath(path))
 
 
-def _require_all(verdicts: Iterable[Verdict]) -> Verdict:
+def _require_all(statuses: Iterable[EncryptionStatus]) -> EncryptionStatus:
     reasons = []
-    for each in verdicts:
+    for each in statuses:
         if not each.is_encrypted:
             return each
         reasons.append(each.reason)
-    return Verdict(True, ", and ".join(dict.fromkeys(reasons)))
+    return EncryptionStatus(True, ", and ".join(dict.fromkeys(reasons)))

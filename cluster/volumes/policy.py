@@ -19,7 +19,7 @@ from mailraft.cluster.volumes.directories import (
     is_writable_directory,
     list_temporary_directories,
 )
-from mailraft.cluster.volumes.encryption import EncryptionInspector, Verdict
+from mailraft.cluster.volumes.encryption import EncryptionInspector, EncryptionStatus
 from mailraft.common.errors import SettingsError
 
 # Every user who runs a command must be able to read this file, which rules out /etc/mailraft.
@@ -40,7 +40,7 @@ class VolumePolicy:
         """Return how a directory is encrypted. Raises ClusterError if it is not."""
         return check_directory(directory, self.trusted_volumes, SYSTEM_ROOT)
 
-    def inspect_swap(self) -> Verdict:
+    def inspect_swap(self) -> EncryptionStatus:
         """Return whether all swap is encrypted. Raises OSError."""
         return EncryptionInspector(self.trusted_volumes, SYSTEM_ROOT).inspect_swap()
 
