@@ -29,6 +29,7 @@ from mailraft.internal.v1 import (
     cold_storage_service_pb2_grpc,
     command_pb2,
     control_pb2_grpc,
+    deletion_log_service_pb2_grpc,
     inspect_service_pb2_grpc,
     name_pointer_service_pb2_grpc,
     pack_service_pb2_grpc,
@@ -54,6 +55,10 @@ from mailraft.node.admin.search_index import SearchIndexService
 from mailraft.node.admin.shard_clocks import ShardClockKeeper, keeps_clock
 from mailraft.node.admin.store_tokens import StoreTokens
 from mailraft.node.admin.voting import VotingMonitor
+from mailraft.node.audit.files import choose_directory
+from mailraft.node.audit.recorder import observe_command
+from mailraft.node.audit.service import DeletionLogService
+from mailraft.node.audit.writer import MAX_BYTES_DEFAULT, DeletionLogWriter
 from mailraft.node.cold.access import ColdAccess, ColdOptions
 from mailraft.node.cold.disk_check import RESERVE_FACTOR
 from mailraft.node.cold.monitor import AccessMonitor
@@ -198,6 +203,7 @@ class NodeOptions:
     auto_rebalance: bool = False
     cold: ColdOptions = ColdOptions()  # noqa: RUF009  # immutable
     query_cache_bytes: int = QUERY_CACHE_BYTES_DEFAULT
+    deletion_log_bytes: int = MAX_BYTES_DEFAULT
 
 
 class NodeServer:
@@ -230,6 +236,9 @@ class NodeServer:
         self.failed = failed if failed is not None else loop.create_future()
         self._stopping, self._grace_s, self._cleanups = asyncio.Event(), 0.0, AsyncExitStack()
         with ExitStack() as resources:
+            # The log closes last, because replicas that stop still add records.
+            self._deletion_log = self._new_deletion_log()
+            resources.callback(self._deletion_log.close)
             # Open the store, and create the Raft host and its runtime.
             self._store = open_store(directory, maps, options.store)
             self._file_repairer: FileRepairer | None = None
@@ -243,6 +252,7 @@ class NodeServer:
                 self._store, host, options.consensus, metrics, options.reserve
             )
             resources.callback(runtime.close)
+            runtime.observe_command = partial(observe_command, self._deletion_log)
             # Create the components that communicate with peers.
             self.timer, self._lag = runtime.timer, runtime.timer.lag
             self.budget = BackgroundBudget(self._lag.recent_lag_ms, self._store.get_stalled_s)
@@ -296,6 +306,16 @@ class NodeServer:
     def _voting(self) -> VotingMonitor:
         disk = DiskProbe(self._options.data_dir, now_s)
         return VotingMonitor(self.cluster, self._runtime, disk, self._streams.is_revoked)
+
+    def _new_deletion_log(self) -> DeletionLogWriter:
+        options = self._options
+        return DeletionLogWriter(
+            choose_directory(options.audit_file, options.data_dir, self.cluster.node),
+            options.deletion_log_bytes,
+            data_dir=options.data_dir,
+            wall_ms=self.wall_ms,
+            on_drop=lambda count: self._metrics.dropped_deletion_records.inc(count),  # noqa: PLW0108 - the metrics are created later
+        )
 
     def _new_repairs(self) -> RepairManager:
         repairs = RepairManager(
@@ -542,6 +562,7 @@ class NodeServer:
             ),
         ).declare_task()
         yield timeouts.declare_task()
+        yield self._deletion_log.declare_task()
         yield declare_clock_check(self._clocks, runtime.transfer_all_leadership)
         yield declare_disk_check(
             self._space, self._store.disk_usage, runtime.transfer_all_leadership
@@ -831,6 +852,9 @@ class NodeServer:
             RepairService(view, self._repairs), server
         )
         inspect_service_pb2_grpc.add_InspectServiceServicer_to_server(inspection, server)
+        deletion_log_service_pb2_grpc.add_DeletionLogServiceServicer_to_server(
+            DeletionLogService(self._deletion_log), server
+        )
         search_index_service_pb2_grpc.add_SearchIndexServiceServicer_to_server(
             SearchIndexService(self.search_index, view), server
         )

@@ -457,6 +457,7 @@ UNGATED: Mapping[str, str] = MappingProxyType(
         "mailraft.internal.v1.BackupService.RenewStoreToken": (
             "without it, a backup cannot detect a copy of the cluster"
         ),
+        "mailraft.internal.v1.DeletionLogService.ListDeletions": "the caller names older nodes",
         "mailraft.internal.v1.AuditService.ListDamage": "the caller falls back to Scrub",
         "mailraft.internal.v1.AuditService.ListLostMessages": "older nodes report no lost bodies",
         "mailraft.internal.v1.AuditBodiesResponse.unreadable_count": "it is only displayed",

@@ -22,7 +22,7 @@ from mailraft.client.session import Session
 from mailraft.client.settings import ClientSettings
 from mailraft.router.core.methods import get_method
 from mailraft.v1 import account_pb2, cluster_pb2, common_pb2, mailbox_pb2
-from mailraft.wire import errors, feature_levels, principals
+from mailraft.wire import deletions, errors, feature_levels, principals
 
 _make_compression = functools.cache(BodyCompression)
 # These requests reveal nothing about any account, so they need no principal.
@@ -165,6 +165,7 @@ class ClientBase:
         end_s = time.monotonic() + deadline_s
         if self._principal is not None:
             await self._attach_principal(request, deadline_s)
+        deletions.attach_session(request)
         with transport.abort_on_close(), transport.trace(method.name):
             dispatcher = transport.dispatcher or await transport.connect(end_s)
             try:

@@ -8,7 +8,7 @@ SUMMARIES = {
     "admin": "Admins of the web pages: add, list, remove, reset, link.",
     "alarm": "Alarms: list.",
     "alias": "Set, list, delete, import and export aliases.",
-    "audit": "Read the audit log: tail.",
+    "audit": "Read the audit log: deletions, tail.",
     "backup": "Back up a cluster: create, stream, list, verify, prune.",
     "certs": "Certificates: init, issue, list, rotate, revoke, unrevoke, revocations.",
     "check": "Check the cluster: health, safe-to-stop, perf, hash, blobs, packs, repair.",

@@ -306,6 +306,7 @@ def _build_node(settings: NodeSettings, account_key: bytes) -> ManagedServer:
         slow_call_ms=settings.slow_call_ms,
         account_key=account_key,
         audit_file=settings.audit_file or settings.data_dir / "audit.jsonl",
+        deletion_log_bytes=settings.deletion_log_bytes,
         scrub_bytes_per_s=settings.scrub_bytes_per_s,
         search_index=settings.search_index,
         search_index_on_demand=settings.search_index_on_demand,

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import secrets
 import time
 import unicodedata
 from collections.abc import Callable, Mapping, Sequence
@@ -34,7 +35,7 @@ from mailraft.gateway.auth.recipients import BackendUser, ExternalRecipients
 from mailraft.gateway.auth.store import STORE, StoreAuthenticator, read_account
 from mailraft.gateway.auth.throttle import LoginThrottle, ThrottledUser, get_network
 from mailraft.gateway.common.metrics import GatewayMetrics
-from mailraft.v1 import account_pb2
+from mailraft.v1 import account_pb2, common_pb2
 from mailraft.wire import errors, limits
 from mailraft.wire.addresses import (
     MailAddress,
@@ -107,7 +108,8 @@ class AuthenticatedUser(NamedTuple):
     `master` is the master user who has logged in as this user, if any. With `is_delegated`, it is
     instead an ordinary user, who may do only what this account has granted.
     `previous_login_ms` is the last login that the store had recorded before this one.
-    `expire_time_ms` is the time at which the user's token expires, or 0.
+    `expire_time_ms` is the time at which the user's token expires, or 0. `session_id` identifies
+    the login in the mail log and in the deletion log.
     """
 
     account_id: str
@@ -118,6 +120,14 @@ class AuthenticatedUser(NamedTuple):
     is_delegated: bool = False
     previous_login_ms: int = 0
     expire_time_ms: int = 0
+    session_id: str = ""
+
+    def describe_session(self, protocol: str) -> common_pb2.UserSession:
+        """Return the login as the deletion log records it."""
+        master = self.master.account_id if self.master else ""
+        return common_pb2.UserSession(
+            protocol=protocol, id=self.session_id, user=self.account_id, master=master
+        )
 
     @property
     def delegate(self) -> AuthenticatedUser | None:
@@ -296,6 +306,7 @@ class LoginManager:
         except errors.MailraftError:
             self._record_attempt(progress, "unavailable")
             raise
+        user = user._replace(session_id=generate_session_id())
         self._record_attempt(progress, "ok", user)
         return user
 
@@ -646,6 +657,11 @@ class LoginManager:
                 progress.service.name if progress.service else "",
             )
         )
+
+
+def generate_session_id() -> str:
+    """Return the identifier of a new login. It is not a secret, and appears in logs."""
+    return secrets.token_hex(8)
 
 
 def _identify(account: account_pb2.Account) -> ThrottledUser:

@@ -21,7 +21,8 @@ from google.protobuf.message import Message
 from mailraft.client import AsyncClient
 from mailraft.router.core.failures import make_commit_unknown
 from mailraft.router.core.methods import METHODS, ApiMethod, Route, get_method
-from mailraft.wire import errors
+from mailraft.v1 import common_pb2
+from mailraft.wire import deletions, errors
 from mailraft.wire.server import access
 from mailraft.wire.server.account_scope import ALL, AccountScope
 
@@ -88,9 +89,12 @@ class ServicerTable:
         caller = access.get_caller()
         call = GatewayCall(caller, self._client.for_caller(caller), end_s)
         request_id = getattr(request, "request_id", b"")
+        # A servicer may delete a draft with the gateway's own certificate.
+        session = common_pb2.UserSession(protocol="grpc", user=str(caller or ""))
         try:
-            async with asyncio.timeout(end_s - time.monotonic()):
-                return await handler(request, call)
+            with deletions.act_for_session(session):
+                async with asyncio.timeout(end_s - time.monotonic()):
+                    return await handler(request, call)
         except errors.CommitUnknownError as error:
             # The error names the request ID of one step, but the caller must repeat its own.
             raise make_commit_unknown(error, request_id) from None

@@ -32,6 +32,7 @@ from mailraft.gateway.jmap.settings import JmapOptions
 from mailraft.gateway.jmap.subscriptions.credentials import PushCredential
 from mailraft.gateway.mailboxes.defaults import create_default_mailboxes
 from mailraft.gateway.sessions.registry import SessionRegistry
+from mailraft.wire import deletions
 
 PROTOCOL: Final = "jmap"
 IDLE_S = 300.0
@@ -50,6 +51,7 @@ class JmapLogin:
         self.user = JmapUser(
             services, authenticated, PushCredential.from_login(authenticated, sent)
         )
+        self._session = authenticated.describe_session(PROTOCOL)
         self.valid_until_s = 0.0
         self.used_s = time.monotonic()
         self.ended = asyncio.Event()
@@ -62,12 +64,13 @@ class JmapLogin:
 
     @contextmanager
     def attach(self, abort: Callable[[], None]) -> Iterator[None]:
-        """Call `abort` if the login ends before the block does."""
+        """Serve a request of this login in the block, and call `abort` if the login ends first."""
         if self.ended.is_set():
             raise HttpProblemError(401, "the session has ended")
         self._aborts.append(abort)
         try:
-            yield
+            with deletions.act_for_session(self._session):
+                yield
         finally:
             self._aborts.remove(abort)
             self.used_s = time.monotonic()

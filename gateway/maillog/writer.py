@@ -92,6 +92,7 @@ class MailLog:
             "mechanism": attempt.mechanism[:VALUE_MAX_CHARS],
             "backend": attempt.backend,
             "service": attempt.service,
+            "session": attempt.user.session_id if attempt.user else "",
         }
         _write(logging.INFO if attempt.outcome == "ok" else logging.WARNING, "login", fields)
 

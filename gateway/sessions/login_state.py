@@ -24,6 +24,7 @@ from mailraft.gateway.auth.logins import (
 from mailraft.gateway.common.connection_limit import ConnectionLimit
 from mailraft.gateway.listeners.peer import RemoteClient
 from mailraft.gateway.sessions.registry import ClientSession, SessionRegistry
+from mailraft.wire import deletions
 
 FAILED_LOGINS_MAX: Final = 5  # The connection is closed after this many failed logins.
 
@@ -186,6 +187,8 @@ class LoginState:
             )
             self.release()
             self._slots = slots.pop_all()
+        # The task serves only this connection, so no reset is needed.
+        deletions.current_session.set(user.describe_session(shared.protocol))
 
     def release(self) -> None:
         """Stop counting this connection toward the connection limits, and end its session."""

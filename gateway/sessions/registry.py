@@ -90,6 +90,7 @@ class SessionRegistry:
         task = asyncio.current_task()
         assert task is not None
         session = ClientSession(user, protocol, address, next(self._numbers), task, close)
+        session.id = user.session_id or session.id
         self._sessions[session] = None
         try:
             with ExitStack() as observed:

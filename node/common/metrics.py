@@ -70,6 +70,11 @@ class NodeMetrics:
     """The counters, gauges and histograms that a node's components update."""
 
     def __init__(self, registry: CollectorRegistry) -> None:
+        self.dropped_deletion_records = Counter(
+            "mailraft_deletion_log_dropped_records_total",
+            "Records that the deletion log has dropped because its disk was full, failing or slow.",
+            registry=registry,
+        )
         self.native_core = Gauge(
             "mailraft_native_core",
             "1 if this node uses the native core, 0 if it uses the Python implementation.",

@@ -13,10 +13,10 @@ from __future__ import annotations
 import asyncio
 import math
 from collections import Counter, deque
-from collections.abc import Set
+from collections.abc import Callable, Set
 from dataclasses import dataclass, field
 
-from mailraft.node.common.interfaces import Proposal
+from mailraft.node.common.interfaces import Proposal, View
 from mailraft.node.common.timing import EntryTimes
 from mailraft.node.replica.commands import affected_accounts, count_document_bytes, count_messages
 from mailraft.wire import errors
@@ -55,6 +55,11 @@ class CommitResult:
     times: EntryTimes = field(default_factory=EntryTimes)
 
 
+OutcomeListener = Callable[[CommitResult | errors.MailraftError], None]
+# This receives each command that a leader is about to queue, and the state before that command.
+CommandObserver = Callable[[object, View], OutcomeListener | None]
+
+
 @dataclass(slots=True, weakref_slot=True, eq=False)
 class PendingCommand:
     """A proposed command, the callers that wait for its reply, and its arrival time."""
@@ -72,6 +77,8 @@ class PendingCommand:
     small_commands_before: int = 0
     accounts: Set[str] = frozenset()
     settled: bool = False  # Whether the command's outcome is known.
+    # This learns the outcome even if no caller waits for it any more.
+    on_outcome: OutcomeListener | None = None
 
     def join(self) -> asyncio.Future[CommitResult]:
         """Register a caller, either the original one or a retry, and return its future."""
@@ -94,12 +101,16 @@ class PendingCommand:
         return self.messages >= BULK_MESSAGES_MIN and len(self.accounts) <= 1
 
     def resolve(self, committed: CommitResult) -> None:
+        if self.on_outcome is not None and not self.settled:
+            self.on_outcome(committed)
         self.settled = True
         for future in self.callers:
             if not future.done():
                 future.set_result(committed)
 
     def fail(self, error: errors.MailraftError) -> None:
+        if self.on_outcome is not None and not self.settled:
+            self.on_outcome(error)
         self.settled = True
         for future in self.callers:
             if not future.done():

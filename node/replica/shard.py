@@ -46,6 +46,7 @@ from mailraft.node.replica.durability import (
 )
 from mailraft.node.replica.proposals import (
     AppendedEntry,
+    CommandObserver,
     CommitResult,
     PendingCommand,
     ProposalQueue,
@@ -110,7 +111,9 @@ class Replica:
         now: Callable[[], float],
         consensus: ConsensusStatus,
         changes: ReplicaChanges | None = None,
+        observe_command: CommandObserver = lambda *_: None,
     ) -> None:
+        self._observe_command = observe_command
         self.group, self.replica = group, replica
         self.on_split_changed: Callable[[], None] = lambda: None
         self.is_witness = is_witness(replica)  # A witness never leads here, and its view is empty.
@@ -486,6 +489,7 @@ class Replica:
             raise self.not_leader_error()
         feature_levels.check(proposal.command, self._consensus.feature_level())
         pending = PendingCommand(proposal, self._now(), trace=tracing.recorded_traceparent())
+        pending.on_outcome = self._observe_command(proposal.command, self.view)
         pending.join()  # Register the caller before the runtime can see the command.
         if not self._queue.put(pending):
             raise errors.OverloadedError(

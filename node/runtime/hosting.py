@@ -456,6 +456,7 @@ class ReplicaManager:
             now=now_s,
             consensus=_GroupConsensusStatus(self._view, self._host, self._runtime, group),
             changes=self._runtime.changes,
+            observe_command=self._runtime.observe_command,
         )
 
 

@@ -70,6 +70,7 @@ from mailraft.node.consensus.settings import RaftSettings
 from mailraft.node.engine.disk_space import DiskReserve
 from mailraft.node.engine.store import NodeStore
 from mailraft.node.replica.changes import ReplicaChanges
+from mailraft.node.replica.proposals import CommandObserver
 from mailraft.node.replica.shard import Leadership, Replica
 from mailraft.node.runtime.applier import Applier
 from mailraft.node.runtime.catch_up import drop_appends_without_space
@@ -117,6 +118,7 @@ class Runtime:
         self.copy_space = CopySpace(store, reserve or DiskReserve(), now_s)
         self.replicas: dict[GroupId, Replica] = {}  # hosting.py adds and removes the replicas.
         self.changes = ReplicaChanges()
+        self.observe_command: CommandObserver = lambda *_: None  # New replicas receive this.
         # The replicas that have stopped because they could not read, each with the error.
         self.unreadable_replicas: dict[GroupId, str] = {}
         self._settings, self._metrics = settings, metrics

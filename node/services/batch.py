@@ -25,7 +25,7 @@ from mailraft.node.services.writing import delivery
 from mailraft.v1 import batch_pb2 as pb
 from mailraft.wire import batch_limit, errors, limits, tracing
 from mailraft.wire.fairness.account_shares import current_account
-from mailraft.wire.server import call_stats
+from mailraft.wire.server import call_origin, call_stats
 from mailraft.wire.server.serialized import SerializedResponse, encode_tag
 from mailraft.wire.varints import encode_varint
 
@@ -49,6 +49,7 @@ class _BatchItem:
     request: Any  # None if the batch item contains no request.
     traceparent: str
     is_read: bool
+    caller: pb.ForwardedCaller | None = None
     result: bytes = b""  # A serialized BatchResult.
 
 
@@ -89,7 +90,9 @@ class BatchHandler:
         name = item.WhichOneof("request")
         if name is None:
             return _BatchItem("none", None, "", is_read=False)
-        return _BatchItem(name, getattr(item, name), item.traceparent, self._methods[name].is_read)
+        is_read = self._methods[name].is_read
+        caller = item.caller if not is_read and item.HasField("caller") else None
+        return _BatchItem(name, getattr(item, name), item.traceparent, is_read, caller)
 
     async def _write_and_read(
         self, writes: Sequence[_BatchItem], reads: Sequence[_BatchItem], call: HandlerCall
@@ -151,6 +154,8 @@ class BatchHandler:
 
     async def _write(self, item: _BatchItem, call: HandlerCall) -> None:
         await call.step.yield_if_expired()
+        if item.caller is not None:  # No two writes of a batch share a task.
+            call_origin.adopt_item_caller(item.caller)
         await self._run(item, call)
 
     async def _run(

@@ -352,6 +352,7 @@ class SmallCall:
     request: Message
     size_bytes: int
     traceparent: str
+    caller: batch_pb2.ForwardedCaller | None = None  # Only a forwarded deletion has this.
 
 
 class BatchQueues:
@@ -428,7 +429,8 @@ class BatchQueues:
             self._nodes.pool.get_connection(endpoint.address),
             self._nodes.make_metadata(),
         )
-        if len(items) == 1:
+        # A tunnel has no metadata for each call, so only an item of a batch can name its caller.
+        if len(items) == 1 and items[0].caller is None:
             only = items[0]
             if only.traceparent:
                 metadata = (*metadata, (tracing.TRACEPARENT_KEY, only.traceparent))
@@ -449,6 +451,8 @@ class BatchQueues:
             inner = getattr(added, item.method.batch_field)
             inner.SetInParent()
             inner.CopyFrom(item.request)
+            if item.caller is not None:
+                added.caller.CopyFrom(item.caller)
         response = await node.unary(
             _EXECUTE,
             request,

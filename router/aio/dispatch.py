@@ -60,7 +60,7 @@ from mailraft.router.core.methods import (
 from mailraft.router.core.placeholder_map import make_placeholder_map
 from mailraft.router.core.recipients import ShardDelivery, check_delivery_counts, split_by_shard
 from mailraft.v1 import batch_pb2, cluster_pb2, common_pb2, delivery_pb2
-from mailraft.wire import batch_limit, errors, limits, tracing
+from mailraft.wire import batch_limit, deletions, errors, limits, tracing
 from mailraft.wire import credentials as wire_credentials
 from mailraft.wire.deadlines import compute_fallback_time_s
 from mailraft.wire.read_defaults import choose_fallback_error
@@ -430,6 +430,8 @@ class Dispatcher:
             is_batched, hedge_key = False, None
         small_call, outcome = SmallCall(method, request, size_bytes, ""), None
         if is_batched:
+            if self._access and deletions.may_delete(request):
+                small_call.caller = self._access.build_item_caller()
             outcome = await self._fast_path.send(
                 destination, end_s, level, small_call, 1, hedge_key
             )
@@ -498,6 +500,7 @@ class Dispatcher:
                         small_call.request,
                         small_call.size_bytes,
                         tracing.traceparent(),
+                        small_call.caller,
                     )
                     attempt = BatchedAttempt(
                         balancer,

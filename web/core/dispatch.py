@@ -20,13 +20,16 @@ from mailraft.gateway.auth.throttle import TRACKED_KEYS_MAX, get_network
 from mailraft.gateway.common.connection_limit import ConnectionLimit
 from mailraft.gateway.listeners.forwarded import find_client_address
 from mailraft.gateway.listeners.http import TimedHttpConnection
+from mailraft.v1 import common_pb2
 from mailraft.web.core.authentication import authenticate_session, authenticate_token
 from mailraft.web.core.connections import CONNECTIONS_PER_NETWORK_MAX
 from mailraft.web.core.context import WebContext
 from mailraft.web.core.errors import WebError, convert_error
+from mailraft.web.core.logins import PROTOCOL
 from mailraft.web.core.multipart import split_form
 from mailraft.web.core.routes import RouteAccess, WebRoute, WebRoutes
 from mailraft.web.core.services import WebServices
+from mailraft.wire import deletions
 from mailraft.wire.caches import BudgetedLruCache
 from mailraft.wire.fairness.account_shares import current_account
 from mailraft.wire.memory import process_budget
@@ -164,7 +167,10 @@ async def _run(route: WebRoute | None, context: WebContext) -> web.Response:
         table = context.services.addresses.table
         is_served = await read_is_served_here(context.client, table, context.caller.account_id)
         context.awaits_move = not is_served
-    return await route.handler(context)
+    session_id = context.session.login.session_id if context.session else ""
+    session = common_pb2.UserSession(protocol=PROTOCOL, id=session_id, user=context.caller.name)
+    with deletions.act_for_session(session):
+        return await route.handler(context)
 
 
 def _refuse(route: WebRoute, context: WebContext) -> web.Response:

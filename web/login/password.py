@@ -63,6 +63,7 @@ async def log_in(context: WebContext) -> web.Response:
         login_name=name,
         external_password=password if is_external else "",
         previous_login_ms=user.previous_login_ms,
+        session_id=user.session_id,
     )
     await context.start_session(login)
     if is_external:  # The store records only the logins that it has verified itself.

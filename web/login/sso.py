@@ -17,7 +17,13 @@ from aiohttp import web
 
 from mailraft.accounts.addresses.directory import UnusableNameError
 from mailraft.gateway.auth.authenticator import BackendUnavailableError
-from mailraft.gateway.auth.logins import AuthenticationError, LoginAttempt, LoginOutcome
+from mailraft.gateway.auth.logins import (
+    AuthenticatedUser,
+    AuthenticationError,
+    LoginAttempt,
+    LoginOutcome,
+    generate_session_id,
+)
 from mailraft.gateway.auth.throttle import get_network
 from mailraft.web.core.context import WebContext
 from mailraft.web.core.dispatch import SECOND_FACTOR_PATH, SSO_PATH
@@ -113,7 +119,8 @@ async def complete_login(context: WebContext) -> web.Response:
         return _show_failure(context, error, target)
     context.audit(login.account_id, actor=login.account_id)
     await context.start_session(login)
-    _record_attempt(context, "ok", login.account_id)
+    user = AuthenticatedUser(login.account_id, login.incarnation, session_id=login.session_id)
+    _record_attempt(context, "ok", login.account_id, user)
     with suppress(errors.MailraftError):  # A full disk must not prevent a login.
         await context.services.client.record_login(login.account_id)
     if login.awaits_second_factor:
@@ -177,6 +184,7 @@ async def _open_account(context: WebContext, name: str, login: ProviderLogin) ->
         awaits_second_factor=admin is not None,
         login_name=user.account_id,
         previous_login_ms=user.previous_login_ms,
+        session_id=generate_session_id(),
         provider=login._replace(has_stored_password="" in state.password_modseqs),
     )
 
@@ -197,9 +205,22 @@ def _is_valid(context: WebContext, pending: _PendingLogin) -> bool:
     return is_own and context.services.records.now_ms() < pending.expire_time_ms
 
 
-def _record_attempt(context: WebContext, outcome: LoginOutcome, account_id: str = "") -> None:
+def _record_attempt(
+    context: WebContext,
+    outcome: LoginOutcome,
+    account_id: str = "",
+    user: AuthenticatedUser | None = None,
+) -> None:
     context.services.logins.record(
-        LoginAttempt(PROTOCOL, account_id, context.peer, outcome, backend="oauth", mechanism="OIDC")
+        LoginAttempt(
+            PROTOCOL,
+            account_id,
+            context.peer,
+            outcome,
+            backend="oauth",
+            mechanism="OIDC",
+            user=user,
+        )
     )
 
 

@@ -53,6 +53,7 @@ class SessionLogin:
     is_link: bool = False
     previous_login_ms: int = 0
     provider: ProviderLogin | None = None
+    session_id: str = ""  # This identifies the login in the mail log and in the deletion log.
 
     @property
     def has_external_password(self) -> bool:
@@ -106,6 +107,7 @@ class WebSessions:
             return None
         times_ms = record.value["created_time_ms"], record.value["extended_time_ms"]
         login = SessionLogin(**record.value["login"])
+        login = replace(login, session_id=record.value.get("session_id", ""))
         if provider := record.value.get("provider"):
             login = replace(login, provider=ProviderLogin(*provider))
         return WebSession(login, secret, *times_ms, record.etag)
@@ -129,8 +131,10 @@ class WebSessions:
         lifetime_ms = SECOND_FACTOR_TIMEOUT_MS if login.awaits_second_factor else LIFETIME_MS
         fields = asdict(login)
         provider = fields.pop("provider")  # A web process of 0.7.0 rejects unknown login fields.
+        session_id = fields.pop("session_id")
         value = {
             "login": fields,
+            "session_id": session_id,
             "provider": provider,
             "created_time_ms": session.created_time_ms,
             "extended_time_ms": session.extended_time_ms,

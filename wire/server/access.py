@@ -207,6 +207,15 @@ def build_forwarding_metadata(method: str) -> tuple[tuple[str, str], ...]:
     return ((PRINCIPAL_KEY, f"{unit}/{caller.name}"), (PRIVILEGES_KEY, encoded), *certificate)
 
 
+def build_item_caller() -> batch_pb2.ForwardedCaller | None:
+    """Return the current caller for an item of a batch that combines the calls of several."""
+    caller = _caller.get()
+    if caller is None:
+        return None
+    serial = "" if caller.certificate is None else caller.certificate.serial
+    return batch_pb2.ForwardedCaller(role=caller.role, name=caller.name, serial=serial)
+
+
 def to_forwarding_error(error: errors.MailraftError) -> errors.MailraftError:
     """Return the error that the current caller receives if its forwarded call has failed.
 

@@ -24,7 +24,7 @@ from google.protobuf.message import DecodeError
 
 from mailraft.v1 import admin_pb2, batch_pb2, delivery_pb2, rights_pb2
 from mailraft.wire import errors, relay, tracing
-from mailraft.wire.server import access, tunnel
+from mailraft.wire.server import access, call_origin, tunnel
 from mailraft.wire.server.access import AuditEntry, Principal, Role
 from mailraft.wire.server.account_scope import filter_request
 from mailraft.wire.server.admission import Admission, MethodAdmission, RefusalStatus
@@ -304,6 +304,7 @@ class _InterceptedMethod:
                 )
             self._check_not_revoked(presented, caller)
             access.set_caller(caller)
+            call_origin.set_connection(presented, context.peer)
             # Nodes send each other larger messages, to which only gRPC's own limit applies.
             from_node = presented is not None and presented.role is Role.NODE
             bytes_max = None if from_node else REQUEST_MAX_BYTES

@@ -11,6 +11,7 @@ from typing import Annotated, Any
 import typer
 
 from mailraft.cluster.cli.connect import LOCAL_DIRECTORY
+from mailraft.cluster.cli.observe.deletions import deletions
 from mailraft.cluster.cli.output import (
     Output,
     OutputOption,
@@ -23,7 +24,10 @@ from mailraft.cluster.cli.quantities import make_duration_parser
 from mailraft.cluster.errors import SettingsError
 from mailraft.wire.server.slow_log import EVENT
 
-audit = typer.Typer(help="Read the audit log: tail.", no_args_is_help=True, rich_markup_mode=None)
+audit = typer.Typer(
+    help="Read the audit log: deletions, tail.", no_args_is_help=True, rich_markup_mode=None
+)
+audit.command()(deletions)
 
 CountOption = Annotated[
     int, typer.Option("-n", "--limit", min=1, help="Show only the last N entries.")

@@ -89,7 +89,8 @@ class ProcessSettings(BaseSettings):
 
     It records rejected requests, operator actions, operator access to mail, password and alias
     changes, account updates and deletions, and gateway logins. If unset, a node uses audit.jsonl in
-    its `data_dir`, and other processes use their regular log.
+    its `data_dir`, and other processes use their regular log. A node keeps its deletion log in a
+    directory next to this file.
     """
     trace_address: Address | None = None
     """HOST:PORT of an OpenTelemetry collector that accepts OTLP over gRPC.

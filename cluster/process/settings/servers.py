@@ -145,6 +145,11 @@ class NodeSettings(ServerSettings):
 
     An account takes about 100 bytes per message. IMAP uses this cache only for SORT.
     """
+    deletion_log_bytes: Size = Field(default=512 * MIB, ge=MIB)
+    """Maximum size of the deletion log (see `mailraft audit deletions`).
+
+    The log is a directory next to `audit_file`, and never takes more than 5% of that disk.
+    """
     memtable_bytes: Size = Field(default=64 * MIB, ge=4 * MIB)
     """Memory for recently written data of all shards together, in bytes.
 

@@ -63,6 +63,7 @@ def expire(context: CommandContext, command: command_pb2.Command) -> command_pb2
         expunge.remove_message(
             account, selection.SelectedMessage(message, membership.uid, membership)
         )
+        outcome.count += 1
     return command_pb2.Reply(format=rules.FORMAT, chore=outcome, state=account.close())
 
 

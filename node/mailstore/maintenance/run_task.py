@@ -44,11 +44,21 @@ def run_step(context: CommandContext, command: command_pb2.Command) -> command_p
         reply.chore.more = _clear_account(context, prefix)
     elif context.txn.get(keys.account_record(prefix)) is not None:
         account = AccountChange(context, prefix)
+        count_before = _count_ruled_messages(account, task)
         reply.chore.more = _STEP_HANDLERS[task.kind](account, task)
+        reply.chore.count = count_before - _count_ruled_messages(account, task)
         reply.state.CopyFrom(account.close())
     if reply.chore.more:
         context.txn.put(key, b"")
     return reply
+
+
+def _count_ruled_messages(account: AccountChange, task: command_pb2.DoChore) -> int:
+    """Return the number of messages in the mailbox whose retention rule a task applies, or 0."""
+    if task.kind != task_queue.APPLY_RETENTION:
+        return 0
+    mailbox = account.edit_mailbox(task.number)
+    return 0 if mailbox is None else mailbox.total_messages
 
 
 def _clear_account(context: CommandContext, prefix: bytes) -> bool:

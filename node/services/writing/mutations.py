@@ -24,6 +24,7 @@ from mailraft.node.services.rights import grantees
 from mailraft.node.services.writing import incarnations
 from mailraft.v1 import common_pb2, error_pb2
 from mailraft.wire import errors, feature_levels
+from mailraft.wire.server import call_origin
 from mailraft.wire.slots import compute_slot
 
 
@@ -127,6 +128,7 @@ async def commit_action(
     write = prepare_write(
         request, call, name, action, fingerprint, if_object=if_object, bodies=bodies
     )
+    call_origin.set_write_options(request.write_options)
     [result] = await commit_writes([write], call)
     if isinstance(result, WriteResult):
         return result

@@ -117,6 +117,7 @@ class BatchItem(_message.Message):
     LOOK_UP_NAME_FIELD_NUMBER: _builtins.int
     GET_DISPLAY_MESSAGE_FIELD_NUMBER: _builtins.int
     TRACEPARENT_FIELD_NUMBER: _builtins.int
+    CALLER_FIELD_NUMBER: _builtins.int
     traceparent: _builtins.str
     """The caller's span (W3C Trace Context). It is per item because a batch combines the calls of
     many callers. If empty, the call is not traced.
@@ -185,6 +186,12 @@ class BatchItem(_message.Message):
     def get_display_message(self) -> _display_pb2.GetDisplayMessageRequest:
         """Servers before 0.7.0 fail this item with BAD_FIELD."""
 
+    @_builtins.property
+    def caller(self) -> Global___ForwardedCaller:
+        """The caller whose deletion a router has combined with the calls of others. It is used only for
+        the deletion log, and is ignored unless a router or a forwarding node has sent the batch.
+        """
+
     def __init__(
         self,
         *,
@@ -220,16 +227,46 @@ class BatchItem(_message.Message):
         look_up_name: _login_pb2.LookUpNameRequest | None = ...,
         get_display_message: _display_pb2.GetDisplayMessageRequest | None = ...,
         traceparent: _builtins.str = ...,
+        caller: Global___ForwardedCaller | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["append_messages", b"append_messages", "batch_get_messages", b"batch_get_messages", "batch_get_threads", b"batch_get_threads", "copy_messages", b"copy_messages", "create_account", b"create_account", "create_mailbox", b"create_mailbox", "delete_account", b"delete_account", "delete_mailbox", b"delete_mailbox", "deliver_messages", b"deliver_messages", "expunge_messages", b"expunge_messages", "get_account", b"get_account", "get_blob", b"get_blob", "get_display_message", b"get_display_message", "get_mailbox", b"get_mailbox", "get_message", b"get_message", "get_structure", b"get_structure", "list_changes", b"list_changes", "list_mailbox_changes", b"list_mailbox_changes", "list_mailboxes", b"list_mailboxes", "list_messages", b"list_messages", "list_query_changes", b"list_query_changes", "list_uids", b"list_uids", "look_up_name", b"look_up_name", "modify_keywords", b"modify_keywords", "move_messages", b"move_messages", "query_messages", b"query_messages", "request", b"request", "search_messages", b"search_messages", "undelete_messages", b"undelete_messages", "update_account", b"update_account", "update_mailbox", b"update_mailbox", "update_memberships", b"update_memberships"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["append_messages", b"append_messages", "batch_get_messages", b"batch_get_messages", "batch_get_threads", b"batch_get_threads", "caller", b"caller", "copy_messages", b"copy_messages", "create_account", b"create_account", "create_mailbox", b"create_mailbox", "delete_account", b"delete_account", "delete_mailbox", b"delete_mailbox", "deliver_messages", b"deliver_messages", "expunge_messages", b"expunge_messages", "get_account", b"get_account", "get_blob", b"get_blob", "get_display_message", b"get_display_message", "get_mailbox", b"get_mailbox", "get_message", b"get_message", "get_structure", b"get_structure", "list_changes", b"list_changes", "list_mailbox_changes", b"list_mailbox_changes", "list_mailboxes", b"list_mailboxes", "list_messages", b"list_messages", "list_query_changes", b"list_query_changes", "list_uids", b"list_uids", "look_up_name", b"look_up_name", "modify_keywords", b"modify_keywords", "move_messages", b"move_messages", "query_messages", b"query_messages", "request", b"request", "search_messages", b"search_messages", "undelete_messages", b"undelete_messages", "update_account", b"update_account", "update_mailbox", b"update_mailbox", "update_memberships", b"update_memberships"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["append_messages", b"append_messages", "batch_get_messages", b"batch_get_messages", "batch_get_threads", b"batch_get_threads", "copy_messages", b"copy_messages", "create_account", b"create_account", "create_mailbox", b"create_mailbox", "delete_account", b"delete_account", "delete_mailbox", b"delete_mailbox", "deliver_messages", b"deliver_messages", "expunge_messages", b"expunge_messages", "get_account", b"get_account", "get_blob", b"get_blob", "get_display_message", b"get_display_message", "get_mailbox", b"get_mailbox", "get_message", b"get_message", "get_structure", b"get_structure", "list_changes", b"list_changes", "list_mailbox_changes", b"list_mailbox_changes", "list_mailboxes", b"list_mailboxes", "list_messages", b"list_messages", "list_query_changes", b"list_query_changes", "list_uids", b"list_uids", "look_up_name", b"look_up_name", "modify_keywords", b"modify_keywords", "move_messages", b"move_messages", "query_messages", b"query_messages", "request", b"request", "search_messages", b"search_messages", "traceparent", b"traceparent", "undelete_messages", b"undelete_messages", "update_account", b"update_account", "update_mailbox", b"update_mailbox", "update_memberships", b"update_memberships"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["append_messages", b"append_messages", "batch_get_messages", b"batch_get_messages", "batch_get_threads", b"batch_get_threads", "caller", b"caller", "copy_messages", b"copy_messages", "create_account", b"create_account", "create_mailbox", b"create_mailbox", "delete_account", b"delete_account", "delete_mailbox", b"delete_mailbox", "deliver_messages", b"deliver_messages", "expunge_messages", b"expunge_messages", "get_account", b"get_account", "get_blob", b"get_blob", "get_display_message", b"get_display_message", "get_mailbox", b"get_mailbox", "get_message", b"get_message", "get_structure", b"get_structure", "list_changes", b"list_changes", "list_mailbox_changes", b"list_mailbox_changes", "list_mailboxes", b"list_mailboxes", "list_messages", b"list_messages", "list_query_changes", b"list_query_changes", "list_uids", b"list_uids", "look_up_name", b"look_up_name", "modify_keywords", b"modify_keywords", "move_messages", b"move_messages", "query_messages", b"query_messages", "request", b"request", "search_messages", b"search_messages", "traceparent", b"traceparent", "undelete_messages", b"undelete_messages", "update_account", b"update_account", "update_mailbox", b"update_mailbox", "update_memberships", b"update_memberships"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType_request: _TypeAlias = _typing.Literal["deliver_messages", "get_message", "batch_get_messages", "list_messages", "get_blob", "modify_keywords", "append_messages", "get_mailbox", "list_mailboxes", "list_changes", "list_mailbox_changes", "move_messages", "expunge_messages", "list_uids", "get_account", "create_account", "update_account", "delete_account", "create_mailbox", "update_mailbox", "delete_mailbox", "update_memberships", "copy_messages", "undelete_messages", "batch_get_threads", "search_messages", "get_structure", "query_messages", "list_query_changes", "look_up_name", "get_display_message"]  # noqa: Y015
     _WhichOneofArgType_request: _TypeAlias = _typing.Literal["request", b"request"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_request) -> _WhichOneofReturnType_request | None: ...
 
 Global___BatchItem: _TypeAlias = BatchItem  # noqa: Y015
+
+@_typing.final
+class ForwardedCaller(_message.Message):
+    """The certificate that a caller has presented to a router."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ROLE_FIELD_NUMBER: _builtins.int
+    NAME_FIELD_NUMBER: _builtins.int
+    SERIAL_FIELD_NUMBER: _builtins.int
+    role: _builtins.str
+    """The certificate's role, such as "service", and its name."""
+    name: _builtins.str
+    serial: _builtins.str
+    """The serial number in hexadecimal."""
+    def __init__(
+        self,
+        *,
+        role: _builtins.str = ...,
+        name: _builtins.str = ...,
+        serial: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name", "role", b"role", "serial", b"serial"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ForwardedCaller: _TypeAlias = ForwardedCaller  # noqa: Y015
 
 @_typing.final
 class BatchResult(_message.Message):

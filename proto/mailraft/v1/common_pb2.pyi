@@ -465,6 +465,7 @@ class WriteOptions(_message.Message):
     INCARNATION_FIELD_NUMBER: _builtins.int
     PRINCIPAL_FIELD_NUMBER: _builtins.int
     ACTOR_FIELD_NUMBER: _builtins.int
+    SESSION_FIELD_NUMBER: _builtins.int
     ack: Global___AckLevel.ValueType
     replicas: _builtins.int
     """For REPLICAS: the number of voters, which must be at least a majority (the same as QUORUM). It
@@ -486,6 +487,13 @@ class WriteOptions(_message.Message):
     def principal(self) -> Global___Principal:
         """Limits the mutation to the rights that this user has when it is applied."""
 
+    @_builtins.property
+    def session(self) -> Global___UserSession:
+        """The session in which a user has asked for this change. The deletion log accepts it as a fact
+        only from a gateway or a web process. It grants and restricts nothing, and servers before 0.9.0
+        ignore it.
+        """
+
     def __init__(
         self,
         *,
@@ -495,14 +503,49 @@ class WriteOptions(_message.Message):
         incarnation: _builtins.str = ...,
         principal: Global___Principal | None = ...,
         actor: _builtins.str = ...,
+        session: Global___UserSession | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["principal", b"principal"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["principal", b"principal", "session", b"session"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["ack", b"ack", "actor", b"actor", "if_in_state", b"if_in_state", "incarnation", b"incarnation", "principal", b"principal", "replicas", b"replicas"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["ack", b"ack", "actor", b"actor", "if_in_state", b"if_in_state", "incarnation", b"incarnation", "principal", b"principal", "replicas", b"replicas", "session", b"session"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___WriteOptions: _TypeAlias = WriteOptions  # noqa: Y015
+
+@_typing.final
+class UserSession(_message.Message):
+    """A login to a gateway or to the web pages."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    PROTOCOL_FIELD_NUMBER: _builtins.int
+    ID_FIELD_NUMBER: _builtins.int
+    USER_FIELD_NUMBER: _builtins.int
+    MASTER_FIELD_NUMBER: _builtins.int
+    protocol: _builtins.str
+    """The protocol as the mail log names it, such as "imap"."""
+    id: _builtins.str
+    """The field `session` of the login in the mail log. It is empty if there was no login."""
+    user: _builtins.str
+    """The account that has logged in, or the name of a token or of a service's certificate."""
+    master: _builtins.str
+    """The master user who acts as `user`, if any."""
+    def __init__(
+        self,
+        *,
+        protocol: _builtins.str = ...,
+        id: _builtins.str = ...,
+        user: _builtins.str = ...,
+        master: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["id", b"id", "master", b"master", "protocol", b"protocol", "user", b"user"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___UserSession: _TypeAlias = UserSession  # noqa: Y015
 
 @_typing.final
 class Principal(_message.Message):

@@ -68,6 +68,8 @@ async def test_runbook(bundle_site: BundleSite) -> None:
             "2026-11-24T11:59:59Z": utc(before_ms),
         }
         async for step in site.run("accidental-deletion"):
+            if step.command == "mailraft audit deletions alice":
+                assert "delete_mailbox  Kept" in step.output
             if step.command.startswith("mailraft mail undelete") and "dry" not in step.command:
                 assert await subjects(client, "alice") == {
                     "INBOX": {*MESSAGES},
