@@ -15,6 +15,10 @@ from mailraft.wire import errors
 from mailraft.wire.relay import NodeCredentials
 
 TIMEOUT_S = 30.0  # A node ends its search earlier, and returns what it has found.
+_REQUEST_FIELDS = (
+    *("request_id", "account", "action", "outcome", "caller", "serial", "session"),
+    *("mailbox_id", "ids", "uids", "retention"),
+)
 
 
 @dataclass(slots=True)
@@ -72,9 +76,19 @@ async def find_deletions(
             problem = _explain_absence(results.errors.get(node.id))
             report.logs.append(LogCoverage(node.name, problems=[problem]))
     report.records.sort(key=lambda each: str(each["time"]))
+    report.records = _remove_retries(report.records)
     report.has_more |= len(report.records) > request.limit
     del report.records[: -request.limit]
     return report
+
+
+def _remove_retries(records: list[dict[str, Any]]) -> list[dict[str, Any]]:
+    """Keep only the first record of a request whose retries have received the stored response."""
+    first: dict[object, dict[str, Any]] = {}
+    for index, record in enumerate(records):
+        key = json.dumps([record.get(name) for name in _REQUEST_FIELDS])
+        first.setdefault(key if "request_id" in record else index, record)
+    return list(first.values())
 
 
 def _explain_absence(error: errors.MailraftError | None) -> str:

@@ -164,7 +164,6 @@ async def test_each_deletion_is_traced_to_its_cause(tmp_path):
             login = _find_login(cluster, record)
             assert (login["protocol"], login["client"]) == (record["protocol"], "127.0.0.1")
         text = (await _run_command(cluster, f"audit deletions {ALICE}")).stdout
-        print(text)
         assert f"imap {records[0]['session']}" in text
         files = list(cluster.folder.glob("*/audit.jsonl.deletions-*/*.jsonl"))
         assert len(files) == 3

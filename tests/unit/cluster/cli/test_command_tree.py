@@ -30,6 +30,7 @@ READ_ONLY = {
     *("shard show", "rebalance plan", "job list", "job show", "alarm list", "check hash"),
     "check safe-to-stop",
     *("check blobs", "check health", "backup list", "backup verify", "settings get"),
+    "audit deletions",
     *("config check", "audit tail", "certs list", "upgrade status", "downgrade validate"),
     *(
         "alias list",

@@ -125,6 +125,14 @@ async def test_each_kind_of_call_has_a_record(site):
     assert "secret" not in json.dumps((await read_report(site)).records)
 
 
+async def test_a_retry_is_shown_once(site):
+    """Another caller that repeats the request cannot hide the first, or hide behind it."""
+    request_id = request_ids.next()
+    for name in ("shop", "shop", "crm"):
+        await site.connect(name).expunge_messages("alice", site.ids, request_id=request_id)
+    assert await list_fields(site, "caller") == [("service/shop",), ("service/crm",)]
+
+
 async def test_a_cancelled_call_has_a_record(site, monkeypatch):
     """A caller cannot evade the log by leaving while its command is being committed."""
     next_entry = Replica.next_entry
