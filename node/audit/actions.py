@@ -99,9 +99,9 @@ def _describe_mailbox_creation(action: command_pb2.CreateMailbox, _: View) -> Fi
 
 def _describe_mailbox_update(action: command_pb2.UpdateMailbox, view: View) -> Fields | None:
     changes = _list_rule(action.retention) if action.set_retention else {}
-    if action.role in expiry.SETTINGS:  # The cluster's age for this role begins to apply.
-        role = common_pb2.MailboxRole.Name(action.role)
-        changes["role"] = role.removeprefix("MAILBOX_ROLE_").lower()
+    role = common_pb2.MailboxRole.ValueType(action.role)
+    if role in expiry.SETTINGS:  # The cluster's age for this role begins to apply.
+        changes["role"] = common_pb2.MailboxRole.Name(role).removeprefix("MAILBOX_ROLE_").lower()
     if not changes:
         return None
     fields = _describe_retention(action.account_id, changes)
@@ -143,7 +143,8 @@ def _describe_expiry(action: command_pb2.ExpireMessages, view: View) -> Fields:
     fields: Fields = {"account": action.account_id, "action": "expire"}
     if number := _read(view, keys.mailbox_role(account_key_prefix(action.account_id), action.role)):
         _add_mailbox(fields, view, action.account_id, int.from_bytes(number))
-    fields["retention"] = {expiry.SETTINGS.get(action.role, "expunge_after_ms"): action.after_ms}
+    role = common_pb2.MailboxRole.ValueType(action.role)
+    fields["retention"] = {expiry.SETTINGS.get(role, "expunge_after_ms"): action.after_ms}
     return fields
 
 

@@ -76,7 +76,8 @@ def test_every_log_command_is_recorded_or_keeps_mail():
         each.name for kind in kinds for each in kind.DESCRIPTOR.oneofs_by_name["action"].fields
     }
     assert names - COMMANDS_THAT_KEEP_MAIL == actions.DESCRIBERS.keys()
-    tasks = {each.removeprefix("CHORE_KIND_") for each in command_pb2.ChoreKind.keys()}  # noqa: SIM118 - not a dict
+    values = command_pb2.ChoreKind.DESCRIPTOR.values
+    tasks = {each.name.partition("_KIND_")[2] for each in values}
     assert tasks - TASKS_WITHOUT_A_RECORD == {"APPLY_RETENTION"}
 
 

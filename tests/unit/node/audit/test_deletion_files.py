@@ -136,7 +136,7 @@ def test_a_full_disk_drops_and_counts_records(log, monkeypatch):
 
 
 def test_a_slow_disk_bounds_the_queue_of_a_flood_separately(log, monkeypatch):
-    """Another account's record still finds room."""
+    """Another account's record is still queued."""
     monkeypatch.setattr(writer, "QUEUED_LINES_MAX", 20)
     log.add("eve", 100)
     log.add("bob")
