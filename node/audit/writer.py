@@ -33,7 +33,7 @@ SHARE_PERIOD_MS = 3_600_000
 SOURCES_MAX = 20_000
 QUEUED_LINES_MAX = 10_000  # This is the limit for each series.
 GAPS_MAX = 1_000
-FLUSH_INTERVAL_S = 0.1
+FLUSH_INTERVAL_S = 0.5  # Each round wakes a thread, which costs more than many records.
 CLOSE_TIMEOUT_S = 5.0
 # This file exists until a node has written all records, so the next start can detect a gap. Both
 # the log's directory and the data directory have one, because either disk may fail.
