@@ -95,7 +95,8 @@ class ProcessSettings(BaseSettings):
 
     It records rejected requests, operator actions, operator access to mail, password and alias
     changes, account updates and deletions, and gateway logins. If unset, a node uses audit.jsonl in
-    its `data_dir`, and other processes use their regular log.
+    its `data_dir`, and other processes use their regular log. A node keeps its deletion log in a
+    directory next to this file.
     """
     require_encryption: bool = False
     """Do not start while a directory to which this process writes mail is unencrypted or not
