@@ -899,6 +899,11 @@ class NodeServer:
     def unknown_callers(self) -> UnknownCallers:
         return self._frames.unknown_callers
 
+    def may_have_newer_map(self, peer: int) -> bool:
+        """Return whether a peer has announced a later epoch, or cannot announce any."""
+        announced_epoch = self._frames.map_epochs.get(peer, 0)
+        return announced_epoch > self.cluster.epoch or self._voting.is_silent(peer)
+
     def list_sole_groups(self) -> dict[GroupId, int]:
         return self._hosting.list_sole_groups()
 

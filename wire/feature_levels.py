@@ -428,6 +428,7 @@ UNGATED: Mapping[str, str] = MappingProxyType(
         "mailraft.internal.v1.AppendReply.apply_backlog": "older nodes choose a target without it",
         "mailraft.internal.v1.ReportResponse.clocks": "older controllers raise no alarm for it",
         "mailraft.internal.v1.Heartbeat.agreed_ms": "older nodes use their own clock",
+        "mailraft.internal.v1.Heartbeat.map_epoch": "older nodes only watch a peer's map",
         "mailraft.internal.v1.LedGroup.follower": "older nodes make no promise",
         "mailraft.internal.v1.LedGroup.lease_number": "older nodes make no promise",
         "mailraft.internal.v1.HeartbeatAck.promise_ms": "older nodes use no lease",

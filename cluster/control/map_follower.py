@@ -1,5 +1,10 @@
 """Keeps a node's cluster map current, from its own replica of the meta group and from other
 nodes.
+
+The nodes that a forced recovery has abandoned may still have their former majority. They then have
+leaders, watch each other's maps, and acknowledge writes until they see the recovered map. Each node
+therefore also asks every peer that announces a later epoch in its heartbeats, or that is silent. A
+silent peer may have removed this node, and would then never call it again.
 """
 
 from __future__ import annotations
@@ -20,8 +25,8 @@ from mailraft.cluster.errors import MapFileError, TooOldError
 from mailraft.common.background import BackgroundTask, OnFailure
 from mailraft.node.common.timer import NodeTimer
 from mailraft.v1 import cluster_pb2, cluster_pb2_grpc
-from mailraft.wire import heartbeats
-from mailraft.wire.credentials import AnyCredentials, open_channel
+from mailraft.wire import election_timeout, heartbeats
+from mailraft.wire.credentials import CONNECT_MAX_MS, OWN_CONNECTION, AnyCredentials, open_channel
 
 log = logging.getLogger(__name__)
 
@@ -30,6 +35,7 @@ NO_PEERS_PAUSE_S = 30.0
 LEADERLESS_S_MAX = 2.0  # Without a meta leader, another node is watched after this time.
 RETRY_S = 0.5
 CATCH_UP_S = 1.0  # How long startup waits for unresponsive nodes.
+ASKED_PEERS_MAX = 16  # One response from the other side of a partition suffices.
 
 
 class MapFollower:
@@ -50,7 +56,9 @@ class MapFollower:
         self._on_exit = on_exit
         self._watched_node = 0
 
-    def declare_tasks(self, meta: MetaGroup, timer: NodeTimer) -> list[BackgroundTask]:
+    def declare_tasks(
+        self, meta: MetaGroup, timer: NodeTimer, may_have_newer_map: Callable[[int], bool]
+    ) -> list[BackgroundTask]:
         return [
             BackgroundTask(
                 "local map",
@@ -64,6 +72,12 @@ class MapFollower:
                 interval_s=RETRY_S,
                 on_failure=OnFailure.STOP,
                 first_delay_s=0,
+            ),
+            BackgroundTask(
+                "newer map",
+                partial(self._ask_peers, may_have_newer_map),
+                interval_s=RETRY_S,
+                on_failure=OnFailure.STOP,
             ),
         ]
 
@@ -83,21 +97,39 @@ class MapFollower:
         self, addresses: Iterable[str], *, known_epoch: int
     ) -> list[cluster_pb2.ClusterMap]:
         """Return the maps of those nodes that belong to this cluster and respond promptly."""
-        calls = (self._fetch_map(each, known_epoch) for each in addresses if each)
+        calls = (self._fetch_map(each, known_epoch, CATCH_UP_S) for each in addresses if each)
         maps = await asyncio.gather(*calls)
         cluster_id = self._maps.cluster_id
         return [each for each in maps if each is not None and each.cluster_id == cluster_id]
 
-    async def _fetch_map(self, address: str, known_epoch: int) -> cluster_pb2.ClusterMap | None:
+    async def _ask_peers(self, may_have_newer_map: Callable[[int], bool]) -> None:
+        others = [peer for peer in self._maps.peers() if peer.node != self._maps.node]
+        addresses = [peer.address for peer in others if may_have_newer_map(peer.node)]
+        random.shuffle(addresses)
+        await asyncio.gather(*map(self._ask_peer, addresses[:ASKED_PEERS_MAX]))
+
+    async def _ask_peer(self, address: str) -> None:
+        """Install a peer's map if it is newer, without waiting for the other peers."""
+        allowance_s = election_timeout.get_allowance_s(self._maps.current().policy)
+        timeout_s = CONNECT_MAX_MS / 1000 + allowance_s
+        received = await self._fetch_map(address, self._maps.epoch, timeout_s)
+        if received is not None and received.cluster_id == self._maps.cluster_id:
+            self._install(received)
+
+    async def _fetch_map(
+        self, address: str, known_epoch: int, timeout_s: float
+    ) -> cluster_pb2.ClusterMap | None:
         request = cluster_pb2.GetClusterMapRequest(known_epoch=known_epoch)
         try:
-            channel = open_channel(address, self._credentials)
+            # After a partition, a shared connection may still wait for gRPC's next attempt to
+            # reconnect, or for TCP's next retransmission.
+            channel = open_channel(address, self._credentials, OWN_CONNECTION)
         except ValueError:  # An unknown caller can name any address.
             return None
         async with channel:
             stub = cluster_pb2_grpc.ClusterServiceStub(channel)
             try:
-                response = await stub.GetClusterMap(request, timeout=CATCH_UP_S)
+                response = await stub.GetClusterMap(request, timeout=timeout_s)
             except grpc.aio.AioRpcError:
                 return None
         cluster_map: cluster_pb2.ClusterMap = response.map

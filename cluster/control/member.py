@@ -106,7 +106,7 @@ class ClusterMember:
         node.admission.find_bottleneck = self._forwarder.find_bottleneck
         if registrar is not None:
             node.start_task(registrar.declare_task())
-        for task in follower.declare_tasks(meta, node.timer):
+        for task in follower.declare_tasks(meta, node.timer, node.may_have_newer_map):
             node.start_task(task)
         node.start_task(controller.declare_task())
         node.start_task(node.shard_clocks.declare_task())

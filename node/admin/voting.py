@@ -62,6 +62,11 @@ class VotingMonitor(Collector):
             await asyncio.sleep(_VERIFY_POLL_S)
         return self._build_report(since_s, VERIFY_TIMEOUT_S)
 
+    def is_silent(self, peer: int) -> bool:
+        """Return whether an acknowledgement is overdue, even if the link still counts as up."""
+        since_s = now_s() - self._host.idle_heartbeat_s - VERIFY_TIMEOUT_S
+        return max(self._host.get_acknowledged_s(peer), self._started_s) < since_s
+
     def list_rejoining(self) -> list[GroupId]:
         """Return the groups whose local voter may have lost its disk, and does not vote yet."""
         rejoining = []

@@ -66,6 +66,7 @@ class FrameReceiver:
         self._view, self._clocks, self._on_hello = view, clocks, on_hello
         self._sessions = _Sessions()
         self.unknown_callers = UnknownCallers(view)
+        self.map_epochs: dict[int, int] = {}  # The epoch in the last heartbeat of each peer.
 
     def admit(
         self, first: raft_pb2.ExchangeRequest | None, names: Sequence[bytes] | None
@@ -101,4 +102,5 @@ class FrameReceiver:
         if frame.HasField("heartbeat"):
             heartbeat = frame.heartbeat
             self._clocks.on_heartbeat(peer, heartbeat.wall_ms, heartbeat.agreed_ms)
+            self.map_epochs[peer] = heartbeat.map_epoch
         self.runtime.receive(FrameReceived(peer, session, frame))

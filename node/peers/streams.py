@@ -69,6 +69,7 @@ class PeerStreams:
                 frame.heartbeat.wall_ms = self._clocks.wall_ms()
                 frame.heartbeat.agreed_ms = self._clocks.agreed_ms()
                 frame.heartbeat.disk_full = self._space.full
+                frame.heartbeat.map_epoch = self._view.epoch
             link.send(frame)
 
     def is_revoked(self, peer: int) -> bool:

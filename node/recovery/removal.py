@@ -12,6 +12,7 @@ from mailraft.node.consensus.forcing import count_forced_recoveries
 from mailraft.node.engine.errors import EngineError
 from mailraft.node.peers.digests import DigestExchange
 from mailraft.node.repair.copies import KeptCopies
+from mailraft.node.replica.shard import Leadership
 from mailraft.node.runtime.loop import Runtime
 
 log = logging.getLogger(__name__)
@@ -29,6 +30,7 @@ class RemovalPolicy:
     ) -> None:
         self._view, self._digests, self._copies = view, digests, copies
         self._store, self._host = runtime.store, runtime.host
+        self._replicas = runtime.replicas
 
     def may_remove(self, group: GroupId) -> bool:
         """Return whether the local replica of a group can be deleted.
@@ -48,8 +50,17 @@ class RemovalPolicy:
                 group,
                 error,
             )
+            self._stop_replica(group)
             return False
         return True
+
+    def _stop_replica(self, group: GroupId) -> None:
+        """Stop an abandoned replica, which could otherwise continue with its former majority."""
+        self._host.remove_group(group)
+        replica = self._replicas.get(group)
+        if replica is not None and not replica.stopped:
+            replica.set_leadership(Leadership())
+            replica.stop("this replica was abandoned in a forced recovery")
 
     def _count_forced_recoveries(self, group: GroupId) -> int:
         """Return how often a group had been forced when its local replica was last written."""

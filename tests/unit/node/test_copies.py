@@ -10,6 +10,7 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any, cast
+from unittest import mock
 
 import pytest
 from prometheus_client import CollectorRegistry
@@ -460,3 +461,23 @@ async def test_a_former_member_is_removed_only_when_that_is_safe(
         assert node.hosting.pending_removal == (frozenset() if served or forced else {GROUP})
         assert len(node.copies.kept_names) == forced
         assert quarantine.read_reason(half_rebuilt) is not None
+
+
+async def test_an_abandoned_replica_stops_even_if_it_cannot_be_copied(half_rebuilt: Path) -> None:
+    """On a full disk, the replica keeps its data, but no longer takes part in its old group."""
+    async with running(half_rebuilt) as node:
+        view = node.hosting._view = cast("Any", FakeView())
+        view.configuration_version = lambda _: FORCED_VERSION
+        view.groups = list
+        removal = RemovalPolicy(view, node.runtime, cast("Any", NoPeers()), node.copies)
+
+        def apply_map() -> None:
+            node.hosting.apply_map(removal.may_remove)
+
+        with mock.patch.object(node.copies, "keep", side_effect=OSError("the disk is full")):
+            await node.runtime.run_between_steps(apply_map)
+        assert node.replicas[GROUP].stopped
+        assert node.runtime.host.status(GROUP) is None
+        await node.runtime.run_between_steps(apply_map)
+        assert GROUP not in node.replicas
+        assert len(node.copies.kept_names) == 1

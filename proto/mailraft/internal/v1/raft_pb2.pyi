@@ -737,6 +737,7 @@ class Heartbeat(_message.Message):
     WALL_MS_FIELD_NUMBER: _builtins.int
     DISK_FULL_FIELD_NUMBER: _builtins.int
     AGREED_MS_FIELD_NUMBER: _builtins.int
+    MAP_EPOCH_FIELD_NUMBER: _builtins.int
     led_version: _builtins.int
     sequence: _builtins.int
     complete: _builtins.bool
@@ -748,6 +749,8 @@ class Heartbeat(_message.Message):
     """The time on which a majority of the nodes' clocks last agreed, advanced by a monotonic clock. 0
     if the sender does not know it.
     """
+    map_epoch: _builtins.int
+    """The epoch of the sender's cluster map. Releases before 0.9.0 send 0."""
     @_builtins.property
     def led(self) -> _containers.RepeatedCompositeFieldContainer[Global___LedGroup]:
         """The entire set if `complete` is true, and otherwise empty."""
@@ -762,10 +765,11 @@ class Heartbeat(_message.Message):
         wall_ms: _builtins.int = ...,
         disk_full: _builtins.bool = ...,
         agreed_ms: _builtins.int = ...,
+        map_epoch: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["agreed_ms", b"agreed_ms", "complete", b"complete", "disk_full", b"disk_full", "led", b"led", "led_version", b"led_version", "sequence", b"sequence", "wall_ms", b"wall_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["agreed_ms", b"agreed_ms", "complete", b"complete", "disk_full", b"disk_full", "led", b"led", "led_version", b"led_version", "map_epoch", b"map_epoch", "sequence", b"sequence", "wall_ms", b"wall_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
