@@ -72,6 +72,7 @@ from mailraft.node.common.interfaces import (
 from mailraft.node.common.leader_zones import list_preferred_nodes
 from mailraft.node.common.limited_accounts import LimitedAccounts
 from mailraft.node.common.metrics import NodeMetrics
+from mailraft.node.common.recovery_point import LastRecoveryPoint
 from mailraft.node.common.throttle import BackgroundBudget, Throttle
 from mailraft.node.consensus.host import RaftHost
 from mailraft.node.consensus.quorum_reads import ReplicaPosition
@@ -766,6 +767,7 @@ class NodeServer:
         last_backup = LastBackupTime(options.data_dir)
         backup_status = BackupStatusFile(options.data_dir)
         options.registry.register(BackupStatusCollector(backup_status.read))
+        recovery_point = LastRecoveryPoint(now_s)
         control = ControlService(
             view,
             runtime,
@@ -785,6 +787,7 @@ class NodeServer:
             backup_status=backup_status,
             limited_accounts=limited_accounts,
             full_lists=full_lists,
+            recovery_point=recovery_point,
         )
         audit = AuditService(self._store, self._scrub, self._repairs, self.budget, self.pack_scrub)
         packs = PackService(
@@ -803,6 +806,7 @@ class NodeServer:
             self._version,
             connect_to_witnesses(view, options.credentials),
             self._repairs.bodies.record_missing,
+            recovery_point=recovery_point,
         )
         inspection = InspectService(
             view, self._hot_spots, options.credentials, options.data_dir, options.account_key

@@ -97,6 +97,7 @@ ROWS: dict[str, list[Panel]] = {
                 "(mailraft_shard_follower_lag_entries))"
             },
         ),
+        Panel("Zone lag", "s", {"{{zone}}": "max by (zone) (mailraft_zone_lag_seconds)"}),
         Panel(
             "Entries proposed",
             "ops",

@@ -9,6 +9,7 @@ from typing import Any, cast
 from prometheus_client import CollectorRegistry
 
 from mailraft.cluster.control.disk_alarms import SpaceAlarmCollector
+from mailraft.cluster.control.zone_lag_metric import ZoneLagCollector
 from mailraft.cluster.process.process_metrics import MailCertificateCollector, ProcessCollector
 from mailraft.common.process_tasks import export_task_metrics
 from mailraft.gateway.common.metrics import GatewayMetrics
@@ -62,6 +63,7 @@ def build_registries() -> list[CollectorRegistry]:
     RpcMetrics(calls)
     NodeMetrics(node)
     node.register(SpaceAlarmCollector(lambda: None))
+    node.register(ZoneLagCollector(lambda: None))
     GatewayMetrics(gateway)
     WebMetrics(web)
     # These fakes only need to let the collectors list their metrics.

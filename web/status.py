@@ -60,6 +60,15 @@ class HostSummary:
 
 
 @dataclass(frozen=True, slots=True)
+class ZoneRow:
+    """A zone, and how far its replicas are behind their leaders."""
+
+    name: str
+    lag: str  # Such as "0.5 s" or "unknown".
+    survives_loss: bool  # Every shard would keep its quorum without the zone.
+
+
+@dataclass(frozen=True, slots=True)
 class ShardSummary:
     """A shard that stores mail."""
 
@@ -99,6 +108,7 @@ class StatusReport:
     alarms: tuple[AlarmSummary, ...] = ()  # The critical alarms come first.
     # The end of the last complete backup: 0 if none is recorded, and None if it cannot be read.
     last_backup_ms: int | None = None
+    zones: tuple[ZoneRow, ...] = ()
 
 
 # A source returns within a bounded time, and reports a cluster that does not respond as an alarm.

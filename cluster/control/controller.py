@@ -33,6 +33,7 @@ from mailraft.cluster.control.observed import (
 )
 from mailraft.cluster.control.plan import plan
 from mailraft.cluster.control.plan_filter import PlanFilter
+from mailraft.cluster.control.recovery_points import RecoveryPointTracker
 from mailraft.cluster.control.splits import build_child_record
 from mailraft.cluster.control.topology.maps import ClusterMaps
 from mailraft.cluster.control.trends import TrendTracker
@@ -94,6 +95,7 @@ class Controller:
         self._last_report_s: dict[int, float] = {}
         self._term = 0
         self._trends = TrendTracker()
+        self._recovery_points = RecoveryPointTracker()
         self._plan_filter = PlanFilter()
         # The latest map of the meta group, and the log index at which it was read.
         self._map: tuple[int, cluster_pb2.ClusterMap | None] = (0, None)
@@ -191,6 +193,7 @@ class Controller:
             self._term, self._reports = self._meta.term, {}
             self._last_report_s.clear()
             self._trends = TrendTracker()
+            self._recovery_points = RecoveryPointTracker()
         self._observations_started += 1
         all_responded = await self._poll_nodes()
         # Read the meta state after polling the nodes, so that it is at least as new as their
@@ -210,6 +213,7 @@ class Controller:
         else:
             positions = _list_positions(observed)
         self._trends.update(observed, self._now_s())
+        observed.trends.zone_lags = self._recovery_points.update(observed, self._now_s())
         async with self._observed:
             self.observation, self._observation_number = observed, self._observations_started
             self._observed_s = self._now_s()
@@ -241,8 +245,11 @@ class Controller:
         self._last_report_s.setdefault(peer.node, self._now_s())
         earlier = self._reports.get(peer.node, control_pb2.ReportResponse())
         request = control_pb2.ReportRequest(
-            cluster_id=self._maps.cluster_id, known_replicas_version=earlier.replicas_version
+            cluster_id=self._maps.cluster_id,
+            known_replicas_version=earlier.replicas_version,
+            recovery_point=self._recovery_points.take_point(peer.node),
         )
+        start_s = self._now_s()
         allowance_s = election_timeout.get_allowance_s(self._maps.current().policy)
         timeout_s = min(REPORT_DEADLINE_S + allowance_s, REPORT_DEADLINE_MAX_S)
         try:
@@ -255,6 +262,7 @@ class Controller:
         if report.replicas_version and report.replicas_version == earlier.replicas_version:
             report.replicas.extend(earlier.replicas)
         self._reports[peer.node], self._last_report_s[peer.node] = report, self._now_s()
+        self._recovery_points.record_poll(report, start_s, self._now_s())
         return True
 
     def _build_observation(self, view: View) -> ClusterObservation | None:

@@ -16,6 +16,7 @@ from mailraft.cluster.control.metagroup import MetaGroup
 from mailraft.cluster.control.second_cluster import SecondClusterGuard
 from mailraft.cluster.control.seeds.registration import NodeRegistrar, add_disabled_service
 from mailraft.cluster.control.topology.maps import ClusterMaps
+from mailraft.cluster.control.zone_lag_metric import ZoneLagCollector
 from mailraft.cluster.errors import TooOldError
 from mailraft.node.runtime.loop import now_s
 from mailraft.node.server import NodeOptions, NodeServer
@@ -94,6 +95,7 @@ class ClusterMember:
         meta = MetaGroup(maps, lambda: node.meta, stamp_ms=node.stamp_ms)
         controller = self._controller = Controller(maps, meta, credentials, now_s=now_s)
         self._options.registry.register(SpaceAlarmCollector(lambda: controller.observation))
+        self._options.registry.register(ZoneLagCollector(lambda: controller.observation))
         jobs = JobHandlers(meta, controller, now_s=now_s)
         routes = _NodeRoutes(node, maps)
         self._forwarder = Forwarder(routes, credentials)

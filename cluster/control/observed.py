@@ -49,6 +49,8 @@ class ClusterTrends:
     recovering_nodes: frozenset[int] = frozenset()
     # The voters that have stayed behind their leaders.
     lagging_replicas: frozenset[tuple[GroupId, ReplicaId]] = frozenset()
+    # How far each zone is behind. It changes all the time, and no plan depends on it.
+    zone_lags: Sequence[admin_pb2.ZoneLag] = field(default=(), compare=False)
     # The nodes whose disks have stayed nearly full although no replica was leaving them.
     crowded_nodes: frozenset[int] = frozenset()
     # The node and the shard of each copy that has lacked disk space for a while.

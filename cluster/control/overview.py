@@ -68,6 +68,7 @@ def build_overview(observed: ClusterObservation) -> admin_pb2.GetClusterStatusRe
         ],
         shards=shards,
         alarms=sorted(_iter_alarms(observed, shards), key=lambda each: -each.severity),
+        zone_lags=observed.trends.zone_lags,
         feature_level=get_enabled_level(observed),
         last_backup_time_ms=max(
             (each.last_backup_time_ms for each in observed.reports.values()), default=0

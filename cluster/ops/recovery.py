@@ -180,6 +180,13 @@ class LostGroup:
         return is_from_generation(log, self.generation) and not _may_lack_entries(log)
 
     @property
+    def data_age_ms(self) -> int | None:
+        """The age above which the survivor has every acknowledged write, or None if unknown."""
+        if self.survivor is None or not self.survivor.HasField("data_age_ms"):
+            return None
+        return self.survivor.data_age_ms
+
+    @property
     def other_replicas(self) -> Mapping[ReplicaId, int]:
         """The other responding replicas, each with the number of entries that it lags the
         survivor.
@@ -541,7 +548,12 @@ class ForcedRecovery:
             response: pb.SurveyResponse = await stub.Survey(request, timeout=QUERY_TIMEOUT_S)
             return response
 
+        start_s = time.monotonic()
         results = await self._nodes.call_all(survey)
+        # The calls to the lost nodes time out long after the others have responded.
+        elapsed_ms = round((time.monotonic() - start_s) * 1000)
+        for response in results.responses.values():
+            _add_elapsed_time(response, elapsed_ms)
         for node, error in results.errors.items():
             if isinstance(error, errors.UnimplementedError):
                 raise ClusterError(
@@ -560,6 +572,14 @@ async def open_recovery(
     """Open a ForcedRecovery for the nodes in the cluster map that `operator` returns."""
     async with NodePool(await operator.map(), credentials) as nodes:
         yield ForcedRecovery(nodes)
+
+
+def _add_elapsed_time(survey: pb.SurveyResponse, elapsed_ms: int) -> None:
+    for replica in survey.replicas:
+        if replica.HasField("data_age_ms"):
+            replica.data_age_ms += elapsed_ms
+        if replica.leader_heard_ms:
+            replica.leader_heard_ms += elapsed_ms
 
 
 def _is_still_reading(surveys: Surveys) -> bool:

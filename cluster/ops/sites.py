@@ -1,7 +1,8 @@
-"""Derives from a cluster's status how far apart its nodes are, and which zones it depends on."""
+"""Derives from a cluster's status the distances of its nodes, and the state of each zone."""
 
 from __future__ import annotations
 
+import math
 from collections.abc import Set
 from dataclasses import dataclass
 
@@ -23,11 +24,16 @@ class ZoneSummary:
     nodes: list[int]
     leaders: int
     dependent_groups: list[int]
+    shards: int  # The number of shards of which the zone has a full replica.
+    lag_s: float | None  # This is None if it is unknown, or if the zone has no such replica.
 
 
 def summarize_zones(status: ClusterStatus) -> list[ZoneSummary]:
     """Return the summary of each named zone. Replicas that have already failed do not count."""
     reachable = {each.node.id for each in status.nodes if each.reachable}
+    lags_s = {
+        each.zone: each.lag_ms / 1000 for each in status.reply.zone_lags if each.HasField("lag_ms")
+    }
     summaries = []
     for zone in sorted({each.node.zone for each in status.nodes} - {""}):
         members = [each for each in status.nodes if each.node.zone == zone]
@@ -35,8 +41,24 @@ def summarize_zones(status: ClusterStatus) -> list[ZoneSummary]:
         survivors = reachable.difference(nodes)
         groups = [each.shard.id for each in status.reply.shards if not _has_quorum(each, survivors)]
         leaders = sum(each.leaders for each in members)
-        summaries.append(ZoneSummary(zone, nodes, leaders, groups))
+        shards = _count_shards(status, set(nodes))
+        summaries.append(ZoneSummary(zone, nodes, leaders, groups, shards, lags_s.get(zone)))
     return summaries
+
+
+def describe_lag(zone: ZoneSummary, all_shards: int) -> str:
+    """Describe the lag of a zone, and how many shards it covers if that is not all of them."""
+    if not zone.shards:
+        return "no replicas"
+    lag = "unknown" if zone.lag_s is None else f"{math.ceil(10 * zone.lag_s) / 10} s"
+    return lag if zone.shards == all_shards else f"{lag} ({zone.shards} of {all_shards} shards)"
+
+
+def _count_shards(status: ClusterStatus, nodes: Set[int]) -> int:
+    return sum(
+        any(each.node_id in nodes and not each.witness for each in group.shard.replicas)
+        for group in status.shards
+    )
 
 
 def _has_quorum(group: cluster_pb2.ShardStatus, nodes: Set[int]) -> bool:

@@ -9,6 +9,7 @@ from collections.abc import Awaitable, Callable
 
 from mailraft.cluster.control.topology.addresses import split_address
 from mailraft.cluster.ops.runbooks import NO_RESPONSE, find_runbook
+from mailraft.cluster.ops.sites import describe_lag, summarize_zones
 from mailraft.cluster.ops.status import ClusterStatus
 from mailraft.node.engine.backend import DiskUsage
 from mailraft.node.engine.disk_space import is_nearly_full
@@ -22,6 +23,7 @@ from mailraft.web.status import (
     ReplicaSummary,
     ShardSummary,
     StatusReport,
+    ZoneRow,
 )
 from mailraft.wire.errors import MailraftError
 
@@ -80,6 +82,10 @@ def build_report(status: ClusterStatus, time_ms: int) -> StatusReport:
             for each in sorted(reply.alarms, key=lambda each: -each.severity)
         ),
         reply.last_backup_time_ms if reply.HasField("last_backup_time_ms") else None,
+        tuple(
+            ZoneRow(each.name, describe_lag(each, len(shards)), not each.dependent_groups)
+            for each in summarize_zones(status)
+        ),
     )
 
 

@@ -30,6 +30,13 @@ groups:
         annotations:
           summary: "node {{ $labels.node }} is {{ $value }} log entries behind on shard {{ $labels.shard }}"
 
+      - alert: MailraftZoneBehind
+        expr: max by (zone) (mailraft_zone_lag_seconds) > 30
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "zone {{ $labels.zone }} may lack the writes of more than 30 seconds"
+
       - alert: MailraftLinkDown
         expr: max by (node) (mailraft_peer_link_up == bool 0) > 0
         for: 1m

@@ -6,6 +6,24 @@ rule_files:
 evaluation_interval: 1m
 
 tests:
+  - name: one zone falls behind, the lag of another is unknown, and a third has a short peak
+    interval: 1m
+    input_series:
+      - {series: 'mailraft_zone_lag_seconds{zone="a", instance="n1"}', values: "0 0.5 45 0.5 0"}
+      - {series: 'mailraft_zone_lag_seconds{zone="b", instance="n1"}', values: "0 0.5 45 105 165"}
+      - {series: 'mailraft_zone_lag_seconds{zone="c", instance="n1"}', values: "0 0 Inf Inf Inf"}
+    alert_rule_test:
+      - eval_time: 2m
+        alertname: MailraftZoneBehind
+        exp_alerts: []
+      - eval_time: 3m
+        alertname: MailraftZoneBehind
+        exp_alerts:
+          - exp_labels: {zone: b, severity: warning}
+            exp_annotations: {summary: "zone b may lack the writes of more than 30 seconds"}
+          - exp_labels: {zone: c, severity: warning}
+            exp_annotations: {summary: "zone c may lack the writes of more than 30 seconds"}
+
   - name: one split is stuck, and another finishes
     interval: 1m
     input_series:

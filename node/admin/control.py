@@ -21,6 +21,7 @@ from mailraft.node.admin.shard_clocks import ShardClockKeeper
 from mailraft.node.admin.voting import VotingMonitor
 from mailraft.node.common.interfaces import META_GROUP, ClusterView, GroupId
 from mailraft.node.common.limited_accounts import LimitedAccounts
+from mailraft.node.common.recovery_point import LastRecoveryPoint
 from mailraft.node.common.throttle import LoopLag
 from mailraft.node.engine.disk_space import DiskSpace
 from mailraft.node.peers.clocks import PeerClocks
@@ -63,7 +64,9 @@ class ControlService(control_pb2_grpc.ControlServiceServicer):
         backup_status: BackupStatusFile,
         limited_accounts: LimitedAccounts,
         full_lists: FullSuppressionLists,
+        recovery_point: LastRecoveryPoint,
     ) -> None:
+        self._recovery_point = recovery_point
         self._shard_clocks = shard_clocks
         self._view, self._runtime = view, runtime
         self._store, self._replicas = runtime.store, runtime.replicas
@@ -84,6 +87,8 @@ class ControlService(control_pb2_grpc.ControlServiceServicer):
         self, request: control_pb2.ReportRequest, context: Context
     ) -> control_pb2.ReportResponse:
         await require_node_certificate(context, self._view)
+        if request.HasField("recovery_point"):
+            self._recovery_point.record(request.recovery_point)
         voting = await self._voting.verify() if request.verify else self._voting.report()
         usage = self._store.disk_usage()
         if now_s() - self._used_s > SIZE_AGE_S:
@@ -107,6 +112,7 @@ class ControlService(control_pb2_grpc.ControlServiceServicer):
             disk_reclaiming=self._store.has_retired or bool(self._store.list_dropped()),
             clocks=self._shard_clocks.build_report(),
             clock_ahead_ms=self._clocks.skew_ms(),
+            monotonic_ms=int(now_s() * 1000),
             loop_lag_ms=self._lag.worst_ms,
             flush_ms=self._runtime.flush_ms,
             voting=voting,

@@ -30,6 +30,7 @@ from mailraft.node.common.interfaces import (
     is_witness,
     replica_id,
 )
+from mailraft.node.common.recovery_point import LastRecoveryPoint
 from mailraft.node.consensus import forcing
 from mailraft.node.consensus.messages import DamagedEntryError
 from mailraft.node.engine import keys
@@ -69,8 +70,11 @@ class RecoveryService(recovery_service_pb2_grpc.RecoveryServiceServicer):
         version: str,
         witnesses: WitnessLogSource | None = None,
         record_missing: Callable[[GroupId], Awaitable[None]] | None = None,
+        *,
+        recovery_point: LastRecoveryPoint | None = None,
     ) -> None:
         """`record_missing` makes the node search for the bodies that a replica lacks."""
+        self._recovery_point = recovery_point or LastRecoveryPoint(now_s)
         self._record_missing = record_missing
         self._witnesses = witnesses
         self._view, self._runtime, self._hosting = view, runtime, hosting
@@ -202,6 +206,11 @@ class RecoveryService(recovery_service_pb2_grpc.RecoveryServiceServicer):
         result.last_term, result.last_index = self._host.log_end(replica.group)
         heard_s = now_s() - self._host.leader_heard_s(replica.group)
         result.leader_heard_ms = 0 if status.leading else max(0, round(heard_s * 1000))
+        age_ms = self._recovery_point.measure_age_ms(replica.group)
+        # A replica that was created or emptied since then does not have that data.
+        is_complete = replica.replica in configuration.voters and not result.amnesic
+        if age_ms is not None and is_complete and not result.refilling:
+            result.data_age_ms = age_ms
         clock = replica.view.get(keys.SHARD_CLOCK)
         if clock is not None:
             result.clock_ms = record_pb2.ClockRecord.FromString(clock).clock_ms

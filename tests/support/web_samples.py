@@ -190,6 +190,7 @@ def build_report(node_count, shard_count):
     hosts = tuple(status.HostSummary(f"{each.name}.example.com", "", (each,)) for each in nodes)
     runbook = status.AlarmRunbook("Start the node again.", ("mailraft doctor",), "docs/doctor.md")
     alarm = status.AlarmSummary("node-silent", False, f"node {dead} does not respond", runbook)
+    zones = (status.ZoneRow("east", "0.0 s", False), status.ZoneRow("west", "unknown", True))
     return status.StatusReport(
-        health.DEGRADED, now_ms(), hosts, tuple(shards), (alarm,), now_ms() - 9_000_000
+        health.DEGRADED, now_ms(), hosts, tuple(shards), (alarm,), now_ms() - 9_000_000, zones
     )

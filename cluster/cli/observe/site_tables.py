@@ -2,11 +2,16 @@
 
 from __future__ import annotations
 
-from mailraft.cluster.ops.sites import ZoneSummary, collect_round_trips_ms, summarize_zones
+from mailraft.cluster.ops.sites import (
+    ZoneSummary,
+    collect_round_trips_ms,
+    describe_lag,
+    summarize_zones,
+)
 from mailraft.cluster.ops.status import ClusterStatus
 from mailraft.node.common.interfaces import META_GROUP
 
-ZONE_HEADERS = ("ZONE", "NODES", "LEADS", "SURVIVES ITS LOSS")
+ZONE_HEADERS = ("ZONE", "NODES", "LEADS", "SURVIVES ITS LOSS", "LAG")
 LINK_HEADERS = ("LINK", "ROUND TRIP")
 # A larger cluster has one row for each pair of zones instead of each pair of nodes.
 LISTED_NODES_MAX = 5
@@ -20,6 +25,8 @@ def sites_to_json(status: ClusterStatus) -> dict[str, object]:
             "leads": each.leaders,
             "survives_loss": not each.dependent_groups,
             "dependent_shards": each.dependent_groups,
+            "shards": each.shards,
+            "lag_s": each.lag_s,
         }
         for each in summarize_zones(status)
     ]
@@ -32,7 +39,13 @@ def sites_to_json(status: ClusterStatus) -> dict[str, object]:
 
 def format_zone_rows(status: ClusterStatus) -> list[tuple[object, ...]]:
     return [
-        (each.name, len(each.nodes), each.leaders, _describe_loss(each))
+        (
+            each.name,
+            len(each.nodes),
+            each.leaders,
+            _describe_loss(each),
+            describe_lag(each, len(status.shards)),
+        )
         for each in summarize_zones(status)
     ]
 

@@ -26,8 +26,8 @@ alarm = typer.Typer(help="Alarms: list.", no_args_is_help=True, rich_markup_mode
 async def cluster_status(session: CommandSession) -> None:
     """Show the status of the cluster and its nodes.
 
-    It includes the round-trip times between the nodes, and whether the cluster would survive the
-    loss of each zone.
+    It includes the round-trip times between the nodes, how far each zone is behind, and whether the
+    cluster would survive the loss of each zone.
 
     The exit status is 0 for OK, 1 for DEGRADED and 3 for UNAVAILABLE. DEGRADED means that all
     accounts are available, but a node is unreachable or an alarm other than sending-limit is

@@ -12,6 +12,7 @@ import typer
 from mailraft.cluster.backup.time_format import format_time
 from mailraft.cluster.cli import describe, revocations
 from mailraft.cluster.cli.backup import packs
+from mailraft.cluster.cli.operate.data_age import print_data_age
 from mailraft.cluster.cli.output import Output, print_text
 from mailraft.cluster.cli.session import (
     CommandSession,
@@ -250,6 +251,7 @@ def _print_plan(session: CommandSession, plan: RecoveryPlan) -> None:
         typer.echo(_NO_LOSS_EXPLANATION.format(shards=_format_shard_names(complete)))
     if len(complete) < len(plan.lost):
         typer.echo(_LOSS_EXPLANATION)
+        print_data_age(plan)
     for lost in plan.lost:
         name = describe.format_shard_name(lost.group)
         if lost.survivor is None and plan.awaits_parent(lost.group):
@@ -380,6 +382,7 @@ def _plan_to_json(plan: RecoveryPlan) -> dict[str, object]:
                 "last_term": survivor.last_term,
                 "newest_change_ms": survivor.clock_ms,
                 "leader_heard_ms": survivor.leader_heard_ms,
+                "data_age_ms": lost.data_age_ms,
             }
             if (witness := lost.leading_witness) is not None:
                 document["witness"] = {

@@ -180,6 +180,7 @@ class GetClusterStatusResponse(_message.Message):
     ALARMS_FIELD_NUMBER: _builtins.int
     FEATURE_LEVEL_FIELD_NUMBER: _builtins.int
     LAST_BACKUP_TIME_MS_FIELD_NUMBER: _builtins.int
+    ZONE_LAGS_FIELD_NUMBER: _builtins.int
     cluster_id: _builtins.str
     epoch: _builtins.int
     feature_level: _builtins.int
@@ -202,6 +203,12 @@ class GetClusterStatusResponse(_message.Message):
     def alarms(self) -> _containers.RepeatedCompositeFieldContainer[Global___Alarm]:
         """The active alarms, most severe first. An alarm clears when its cause is resolved."""
 
+    @_builtins.property
+    def zone_lags(self) -> _containers.RepeatedCompositeFieldContainer[Global___ZoneLag]:
+        """The lag of each zone that has a full replica of a shard, sorted by name. Empty if the
+        responding release does not measure it.
+        """
+
     def __init__(
         self,
         *,
@@ -212,16 +219,46 @@ class GetClusterStatusResponse(_message.Message):
         alarms: _abc.Iterable[Global___Alarm] | None = ...,
         feature_level: _builtins.int = ...,
         last_backup_time_ms: _builtins.int | None = ...,
+        zone_lags: _abc.Iterable[Global___ZoneLag] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_last_backup_time_ms", b"_last_backup_time_ms", "last_backup_time_ms", b"last_backup_time_ms"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_last_backup_time_ms", b"_last_backup_time_ms", "alarms", b"alarms", "cluster_id", b"cluster_id", "epoch", b"epoch", "feature_level", b"feature_level", "last_backup_time_ms", b"last_backup_time_ms", "nodes", b"nodes", "shards", b"shards"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_last_backup_time_ms", b"_last_backup_time_ms", "alarms", b"alarms", "cluster_id", b"cluster_id", "epoch", b"epoch", "feature_level", b"feature_level", "last_backup_time_ms", b"last_backup_time_ms", "nodes", b"nodes", "shards", b"shards", "zone_lags", b"zone_lags"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__last_backup_time_ms: _TypeAlias = _typing.Literal["last_backup_time_ms"]  # noqa: Y015
     _WhichOneofArgType__last_backup_time_ms: _TypeAlias = _typing.Literal["_last_backup_time_ms", b"_last_backup_time_ms"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType__last_backup_time_ms) -> _WhichOneofReturnType__last_backup_time_ms | None: ...
 
 Global___GetClusterStatusResponse: _TypeAlias = GetClusterStatusResponse  # noqa: Y015
+
+@_typing.final
+class ZoneLag(_message.Message):
+    """How far the replicas in one zone are behind their leaders."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ZONE_FIELD_NUMBER: _builtins.int
+    LAG_MS_FIELD_NUMBER: _builtins.int
+    zone: _builtins.str
+    lag_ms: _builtins.int
+    """For each shard of which the zone has a full replica, it has stored every write that was
+    acknowledged longer ago than this. It is 0 if the zone lacks nothing, and absent if unknown.
+    """
+    def __init__(
+        self,
+        *,
+        zone: _builtins.str = ...,
+        lag_ms: _builtins.int | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_lag_ms", b"_lag_ms", "lag_ms", b"lag_ms"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_lag_ms", b"_lag_ms", "lag_ms", b"lag_ms", "zone", b"zone"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__lag_ms: _TypeAlias = _typing.Literal["lag_ms"]  # noqa: Y015
+    _WhichOneofArgType__lag_ms: _TypeAlias = _typing.Literal["_lag_ms", b"_lag_ms"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__lag_ms) -> _WhichOneofReturnType__lag_ms | None: ...
+
+Global___ZoneLag: _TypeAlias = ZoneLag  # noqa: Y015
 
 @_typing.final
 class ListDominantAccountsRequest(_message.Message):

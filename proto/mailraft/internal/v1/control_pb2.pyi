@@ -32,25 +32,61 @@ class ReportRequest(_message.Message):
     CLUSTER_ID_FIELD_NUMBER: _builtins.int
     VERIFY_FIELD_NUMBER: _builtins.int
     KNOWN_REPLICAS_VERSION_FIELD_NUMBER: _builtins.int
+    RECOVERY_POINT_FIELD_NUMBER: _builtins.int
     cluster_id: _builtins.str
     verify: _builtins.bool
     """If true, the node tests its links and its disk now, which can take a second."""
     known_replicas_version: _builtins.int
     """The `replicas_version` of the last response that the caller has kept, or 0."""
+    @_builtins.property
+    def recovery_point(self) -> Global___RecoveryPoint:
+        """Only the controller sends this, and only if it knows it for any replica of the node."""
+
     def __init__(
         self,
         *,
         cluster_id: _builtins.str = ...,
         verify: _builtins.bool = ...,
         known_replicas_version: _builtins.int = ...,
+        recovery_point: Global___RecoveryPoint | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["recovery_point", b"recovery_point"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "known_replicas_version", b"known_replicas_version", "verify", b"verify"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "known_replicas_version", b"known_replicas_version", "recovery_point", b"recovery_point", "verify", b"verify"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___ReportRequest: _TypeAlias = ReportRequest  # noqa: Y015
+
+@_typing.final
+class RecoveryPoint(_message.Message):
+    """The latest time for which the logs of a node are known to have every acknowledged write. The node
+    keeps it, because no leader is left to ask when a forced recovery needs it.
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    MONOTONIC_MS_FIELD_NUMBER: _builtins.int
+    UNKNOWN_GROUPS_FIELD_NUMBER: _builtins.int
+    monotonic_ms: _builtins.int
+    """The time, on the clock of ReportResponse.monotonic_ms."""
+    @_builtins.property
+    def unknown_groups(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """The groups whose replica on the node is an exception, because its lag is unknown."""
+
+    def __init__(
+        self,
+        *,
+        monotonic_ms: _builtins.int = ...,
+        unknown_groups: _abc.Iterable[_builtins.int] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["monotonic_ms", b"monotonic_ms", "unknown_groups", b"unknown_groups"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RecoveryPoint: _TypeAlias = RecoveryPoint  # noqa: Y015
 
 @_typing.final
 class ReportResponse(_message.Message):
@@ -89,6 +125,7 @@ class ReportResponse(_message.Message):
     REPLICAS_VERSION_FIELD_NUMBER: _builtins.int
     LIMITED_ACCOUNTS_FIELD_NUMBER: _builtins.int
     FULL_SUPPRESSION_LISTS_FIELD_NUMBER: _builtins.int
+    MONOTONIC_MS_FIELD_NUMBER: _builtins.int
     node_id: _builtins.int
     version: _builtins.str
     feature_level: _builtins.int
@@ -134,6 +171,8 @@ class ReportResponse(_message.Message):
     """True while the disk space of a removed replica has yet to be reclaimed."""
     replicas_version: _builtins.int
     """Changes whenever `replicas` does. 0 before release 0.8.0."""
+    monotonic_ms: _builtins.int
+    """The node's monotonic clock. 0 before release 0.9.0."""
     @_builtins.property
     def replicas(self) -> _containers.RepeatedCompositeFieldContainer[Global___ReplicaReport]:
         """Empty if `replicas_version` is not 0 and equals the request's `known_replicas_version`."""
@@ -212,10 +251,11 @@ class ReportResponse(_message.Message):
         replicas_version: _builtins.int = ...,
         limited_accounts: _abc.Iterable[_builtins.str] | None = ...,
         full_suppression_lists: _abc.Iterable[_builtins.str] | None = ...,
+        monotonic_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_disk_reserve_bytes", b"_disk_reserve_bytes", "backup_status", b"backup_status", "clocks", b"clocks", "disk_reserve_bytes", b"disk_reserve_bytes", "voting", b"voting"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_disk_reserve_bytes", b"_disk_reserve_bytes", "address", b"address", "auto_rebalance", b"auto_rebalance", "backup_status", b"backup_status", "clock_ahead_ms", b"clock_ahead_ms", "clocks", b"clocks", "cold_problem", b"cold_problem", "cold_shared_shards", b"cold_shared_shards", "cold_stall_cause", b"cold_stall_cause", "cold_stalled_shards", b"cold_stalled_shards", "damage", b"damage", "damaged_replicas", b"damaged_replicas", "disk_device", b"disk_device", "disk_free_bytes", b"disk_free_bytes", "disk_full", b"disk_full", "disk_live_bytes", b"disk_live_bytes", "disk_reclaiming", b"disk_reclaiming", "disk_reserve_bytes", b"disk_reserve_bytes", "disk_total_bytes", b"disk_total_bytes", "disk_used_bytes", b"disk_used_bytes", "epoch", b"epoch", "feature_level", b"feature_level", "flush_ms", b"flush_ms", "full_suppression_lists", b"full_suppression_lists", "kept_copies", b"kept_copies", "last_backup_time_ms", b"last_backup_time_ms", "limited_accounts", b"limited_accounts", "loop_lag_ms", b"loop_lag_ms", "node_id", b"node_id", "repairing", b"repairing", "replicas", b"replicas", "replicas_version", b"replicas_version", "version", b"version", "voting", b"voting"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_disk_reserve_bytes", b"_disk_reserve_bytes", "address", b"address", "auto_rebalance", b"auto_rebalance", "backup_status", b"backup_status", "clock_ahead_ms", b"clock_ahead_ms", "clocks", b"clocks", "cold_problem", b"cold_problem", "cold_shared_shards", b"cold_shared_shards", "cold_stall_cause", b"cold_stall_cause", "cold_stalled_shards", b"cold_stalled_shards", "damage", b"damage", "damaged_replicas", b"damaged_replicas", "disk_device", b"disk_device", "disk_free_bytes", b"disk_free_bytes", "disk_full", b"disk_full", "disk_live_bytes", b"disk_live_bytes", "disk_reclaiming", b"disk_reclaiming", "disk_reserve_bytes", b"disk_reserve_bytes", "disk_total_bytes", b"disk_total_bytes", "disk_used_bytes", b"disk_used_bytes", "epoch", b"epoch", "feature_level", b"feature_level", "flush_ms", b"flush_ms", "full_suppression_lists", b"full_suppression_lists", "kept_copies", b"kept_copies", "last_backup_time_ms", b"last_backup_time_ms", "limited_accounts", b"limited_accounts", "loop_lag_ms", b"loop_lag_ms", "monotonic_ms", b"monotonic_ms", "node_id", b"node_id", "repairing", b"repairing", "replicas", b"replicas", "replicas_version", b"replicas_version", "version", b"version", "voting", b"voting"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__disk_reserve_bytes: _TypeAlias = _typing.Literal["disk_reserve_bytes"]  # noqa: Y015
     _WhichOneofArgType__disk_reserve_bytes: _TypeAlias = _typing.Literal["_disk_reserve_bytes", b"_disk_reserve_bytes"]  # noqa: Y015

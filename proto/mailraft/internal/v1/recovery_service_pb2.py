@@ -26,7 +26,7 @@ from mailraft.internal.v1 import raft_pb2 as mailraft_dot_internal_dot_v1_dot_ra
 from mailraft.v1 import options_pb2 as mailraft_dot_v1_dot_options__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n+mailraft/internal/v1/recovery_service.proto\x12\x14mailraft.internal.v1\x1a\x1fmailraft/internal/v1/raft.proto\x1a\x19mailraft/v1/options.proto\"#\n\rSurveyRequest\x12\x12\n\ncluster_id\x18\x01 \x01(\t\"\x89\x02\n\x0eSurveyResponse\x12\x0f\n\x07node_id\x18\x01 \x01(\r\x12\x0f\n\x07version\x18\x02 \x01(\t\x12\r\n\x05\x65poch\x18\x03 \x01(\x04\x12\x37\n\x08replicas\x18\x04 \x03(\x0b\x32%.mailraft.internal.v1.SurveyedReplica\x12\x35\n\x06\x63opies\x18\x05 \x03(\x0b\x32%.mailraft.internal.v1.SurveyedReplica\x12\x32\n\x06unread\x18\x06 \x03(\x0b\x32\".mailraft.internal.v1.UnreadCopies\x12\x0c\n\x04kept\x18\x07 \x03(\t\x12\x14\n\x0cis_splitting\x18\x08 \x01(\x08\"=\n\x0cUnreadCopies\x12\x0c\n\x04\x63opy\x18\x01 \x01(\t\x12\x0e\n\x06reason\x18\x02 \x01(\t\x12\x0f\n\x07pending\x18\x03 \x01(\x08\"\x9c\x03\n\x0fSurveyedReplica\x12\r\n\x05group\x18\x01 \x01(\r\x12\x12\n\nreplica_id\x18\x02 \x01(\x04\x12\x0f\n\x07stopped\x18\x03 \x01(\x08\x12\x0f\n\x07\x61mnesic\x18\x04 \x01(\x08\x12:\n\rconfiguration\x18\x05 \x01(\x0b\x32#.mailraft.internal.v1.Configuration\x12\x0c\n\x04term\x18\x06 \x01(\x04\x12\x12\n\nlast_index\x18\x07 \x01(\x04\x12\x11\n\tlast_term\x18\x08 \x01(\x04\x12\x14\n\x0c\x63ommit_index\x18\t \x01(\x04\x12\x0e\n\x06leader\x18\n \x01(\x04\x12\x17\n\x0fleader_heard_ms\x18\x0b \x01(\x04\x12\x10\n\x08\x63lock_ms\x18\x0c \x01(\x03\x12\x15\n\rapplied_index\x18\r \x01(\x04\x12\x0c\n\x04\x63opy\x18\x0e \x01(\t\x12\x11\n\trefilling\x18\x0f \x01(\x08\x12\x11\n\tset_aside\x18\x10 \x01(\x08\x12\x0e\n\x06\x64\x61mage\x18\x11 \x01(\t\x12\x13\n\x0bstore_bytes\x18\x12 \x01(\x04\x12\x12\n\nbase_index\x18\x13 \x01(\x04\"\xae\x01\n\x0c\x46orceRequest\x12\x12\n\ncluster_id\x18\x01 \x01(\t\x12\r\n\x05group\x18\x02 \x01(\r\x12\x12\n\nreplica_id\x18\x03 \x01(\x04\x12\x12\n\nlast_index\x18\x04 \x01(\x04\x12\x11\n\tlast_term\x18\x05 \x01(\x04\x12\x0c\n\x04\x63opy\x18\x06 \x01(\t\x12\x32\n\x07witness\x18\x07 \x01(\x0b\x32!.mailraft.internal.v1.WitnessSpan\"]\n\x0bWitnessSpan\x12\x12\n\nreplica_id\x18\x01 \x01(\x04\x12\x13\n\x0b\x61\x66ter_index\x18\x02 \x01(\x04\x12\x12\n\nlast_index\x18\x03 \x01(\x04\x12\x11\n\tlast_term\x18\x04 \x01(\x04\"k\n\x15ReadWitnessLogRequest\x12\x12\n\ncluster_id\x18\x01 \x01(\t\x12\r\n\x05group\x18\x02 \x01(\r\x12/\n\x04span\x18\x03 \x01(\x0b\x32!.mailraft.internal.v1.WitnessSpan\"]\n\x16ReadWitnessLogResponse\x12\x12\n\nafter_term\x18\x01 \x01(\x04\x12/\n\x07\x65ntries\x18\x02 \x03(\x0b\x32\x1e.mailraft.internal.v1.LogEntry\"t\n\rForceResponse\x12\x12\n\nreplica_id\x18\x01 \x01(\x04\x12:\n\rconfiguration\x18\x02 \x01(\x0b\x32#.mailraft.internal.v1.Configuration\x12\x13\n\x0blost_bodies\x18\x03 \x01(\x04\"7\n\x11\x44ropCopiesRequest\x12\x12\n\ncluster_id\x18\x01 \x01(\t\x12\x0e\n\x06\x63opies\x18\x02 \x03(\t\"$\n\x12\x44ropCopiesResponse\x12\x0e\n\x06\x63opies\x18\x01 \x03(\t2\xb9\x03\n\x0fRecoveryService\x12`\n\x06Survey\x12#.mailraft.internal.v1.SurveyRequest\x1a$.mailraft.internal.v1.SurveyResponse\"\x0b\xaa\xaa\xd2\x1b\x06\x08\x0b\x12\x02\x05\x06\x12\\\n\x05\x46orce\x12\".mailraft.internal.v1.ForceRequest\x1a#.mailraft.internal.v1.ForceResponse\"\n\xaa\xaa\xd2\x1b\x05\x08\x0b\x12\x01\x05\x12y\n\x0eReadWitnessLog\x12+.mailraft.internal.v1.ReadWitnessLogRequest\x1a,.mailraft.internal.v1.ReadWitnessLogResponse\"\n\xaa\xaa\xd2\x1b\x05\x08\x0b\x12\x01\x01\x30\x01\x12k\n\nDropCopies\x12\'.mailraft.internal.v1.DropCopiesRequest\x1a(.mailraft.internal.v1.DropCopiesResponse\"\n\xaa\xaa\xd2\x1b\x05\x08\x0b\x12\x01\x05\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n+mailraft/internal/v1/recovery_service.proto\x12\x14mailraft.internal.v1\x1a\x1fmailraft/internal/v1/raft.proto\x1a\x19mailraft/v1/options.proto\"#\n\rSurveyRequest\x12\x12\n\ncluster_id\x18\x01 \x01(\t\"\x89\x02\n\x0eSurveyResponse\x12\x0f\n\x07node_id\x18\x01 \x01(\r\x12\x0f\n\x07version\x18\x02 \x01(\t\x12\r\n\x05\x65poch\x18\x03 \x01(\x04\x12\x37\n\x08replicas\x18\x04 \x03(\x0b\x32%.mailraft.internal.v1.SurveyedReplica\x12\x35\n\x06\x63opies\x18\x05 \x03(\x0b\x32%.mailraft.internal.v1.SurveyedReplica\x12\x32\n\x06unread\x18\x06 \x03(\x0b\x32\".mailraft.internal.v1.UnreadCopies\x12\x0c\n\x04kept\x18\x07 \x03(\t\x12\x14\n\x0cis_splitting\x18\x08 \x01(\x08\"=\n\x0cUnreadCopies\x12\x0c\n\x04\x63opy\x18\x01 \x01(\t\x12\x0e\n\x06reason\x18\x02 \x01(\t\x12\x0f\n\x07pending\x18\x03 \x01(\x08\"\xc6\x03\n\x0fSurveyedReplica\x12\r\n\x05group\x18\x01 \x01(\r\x12\x12\n\nreplica_id\x18\x02 \x01(\x04\x12\x0f\n\x07stopped\x18\x03 \x01(\x08\x12\x0f\n\x07\x61mnesic\x18\x04 \x01(\x08\x12:\n\rconfiguration\x18\x05 \x01(\x0b\x32#.mailraft.internal.v1.Configuration\x12\x0c\n\x04term\x18\x06 \x01(\x04\x12\x12\n\nlast_index\x18\x07 \x01(\x04\x12\x11\n\tlast_term\x18\x08 \x01(\x04\x12\x14\n\x0c\x63ommit_index\x18\t \x01(\x04\x12\x0e\n\x06leader\x18\n \x01(\x04\x12\x17\n\x0fleader_heard_ms\x18\x0b \x01(\x04\x12\x10\n\x08\x63lock_ms\x18\x0c \x01(\x03\x12\x15\n\rapplied_index\x18\r \x01(\x04\x12\x0c\n\x04\x63opy\x18\x0e \x01(\t\x12\x11\n\trefilling\x18\x0f \x01(\x08\x12\x11\n\tset_aside\x18\x10 \x01(\x08\x12\x0e\n\x06\x64\x61mage\x18\x11 \x01(\t\x12\x13\n\x0bstore_bytes\x18\x12 \x01(\x04\x12\x12\n\nbase_index\x18\x13 \x01(\x04\x12\x18\n\x0b\x64\x61ta_age_ms\x18\x1e \x01(\x04H\x00\x88\x01\x01\x42\x0e\n\x0c_data_age_ms\"\xae\x01\n\x0c\x46orceRequest\x12\x12\n\ncluster_id\x18\x01 \x01(\t\x12\r\n\x05group\x18\x02 \x01(\r\x12\x12\n\nreplica_id\x18\x03 \x01(\x04\x12\x12\n\nlast_index\x18\x04 \x01(\x04\x12\x11\n\tlast_term\x18\x05 \x01(\x04\x12\x0c\n\x04\x63opy\x18\x06 \x01(\t\x12\x32\n\x07witness\x18\x07 \x01(\x0b\x32!.mailraft.internal.v1.WitnessSpan\"]\n\x0bWitnessSpan\x12\x12\n\nreplica_id\x18\x01 \x01(\x04\x12\x13\n\x0b\x61\x66ter_index\x18\x02 \x01(\x04\x12\x12\n\nlast_index\x18\x03 \x01(\x04\x12\x11\n\tlast_term\x18\x04 \x01(\x04\"k\n\x15ReadWitnessLogRequest\x12\x12\n\ncluster_id\x18\x01 \x01(\t\x12\r\n\x05group\x18\x02 \x01(\r\x12/\n\x04span\x18\x03 \x01(\x0b\x32!.mailraft.internal.v1.WitnessSpan\"]\n\x16ReadWitnessLogResponse\x12\x12\n\nafter_term\x18\x01 \x01(\x04\x12/\n\x07\x65ntries\x18\x02 \x03(\x0b\x32\x1e.mailraft.internal.v1.LogEntry\"t\n\rForceResponse\x12\x12\n\nreplica_id\x18\x01 \x01(\x04\x12:\n\rconfiguration\x18\x02 \x01(\x0b\x32#.mailraft.internal.v1.Configuration\x12\x13\n\x0blost_bodies\x18\x03 \x01(\x04\"7\n\x11\x44ropCopiesRequest\x12\x12\n\ncluster_id\x18\x01 \x01(\t\x12\x0e\n\x06\x63opies\x18\x02 \x03(\t\"$\n\x12\x44ropCopiesResponse\x12\x0e\n\x06\x63opies\x18\x01 \x03(\t2\xb9\x03\n\x0fRecoveryService\x12`\n\x06Survey\x12#.mailraft.internal.v1.SurveyRequest\x1a$.mailraft.internal.v1.SurveyResponse\"\x0b\xaa\xaa\xd2\x1b\x06\x08\x0b\x12\x02\x05\x06\x12\\\n\x05\x46orce\x12\".mailraft.internal.v1.ForceRequest\x1a#.mailraft.internal.v1.ForceResponse\"\n\xaa\xaa\xd2\x1b\x05\x08\x0b\x12\x01\x05\x12y\n\x0eReadWitnessLog\x12+.mailraft.internal.v1.ReadWitnessLogRequest\x1a,.mailraft.internal.v1.ReadWitnessLogResponse\"\n\xaa\xaa\xd2\x1b\x05\x08\x0b\x12\x01\x01\x30\x01\x12k\n\nDropCopies\x12\'.mailraft.internal.v1.DropCopiesRequest\x1a(.mailraft.internal.v1.DropCopiesResponse\"\n\xaa\xaa\xd2\x1b\x05\x08\x0b\x12\x01\x05\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -48,21 +48,21 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_UNREADCOPIES']._serialized_start=434
   _globals['_UNREADCOPIES']._serialized_end=495
   _globals['_SURVEYEDREPLICA']._serialized_start=498
-  _globals['_SURVEYEDREPLICA']._serialized_end=910
-  _globals['_FORCEREQUEST']._serialized_start=913
-  _globals['_FORCEREQUEST']._serialized_end=1087
-  _globals['_WITNESSSPAN']._serialized_start=1089
-  _globals['_WITNESSSPAN']._serialized_end=1182
-  _globals['_READWITNESSLOGREQUEST']._serialized_start=1184
-  _globals['_READWITNESSLOGREQUEST']._serialized_end=1291
-  _globals['_READWITNESSLOGRESPONSE']._serialized_start=1293
-  _globals['_READWITNESSLOGRESPONSE']._serialized_end=1386
-  _globals['_FORCERESPONSE']._serialized_start=1388
-  _globals['_FORCERESPONSE']._serialized_end=1504
-  _globals['_DROPCOPIESREQUEST']._serialized_start=1506
-  _globals['_DROPCOPIESREQUEST']._serialized_end=1561
-  _globals['_DROPCOPIESRESPONSE']._serialized_start=1563
-  _globals['_DROPCOPIESRESPONSE']._serialized_end=1599
-  _globals['_RECOVERYSERVICE']._serialized_start=1602
-  _globals['_RECOVERYSERVICE']._serialized_end=2043
+  _globals['_SURVEYEDREPLICA']._serialized_end=952
+  _globals['_FORCEREQUEST']._serialized_start=955
+  _globals['_FORCEREQUEST']._serialized_end=1129
+  _globals['_WITNESSSPAN']._serialized_start=1131
+  _globals['_WITNESSSPAN']._serialized_end=1224
+  _globals['_READWITNESSLOGREQUEST']._serialized_start=1226
+  _globals['_READWITNESSLOGREQUEST']._serialized_end=1333
+  _globals['_READWITNESSLOGRESPONSE']._serialized_start=1335
+  _globals['_READWITNESSLOGRESPONSE']._serialized_end=1428
+  _globals['_FORCERESPONSE']._serialized_start=1430
+  _globals['_FORCERESPONSE']._serialized_end=1546
+  _globals['_DROPCOPIESREQUEST']._serialized_start=1548
+  _globals['_DROPCOPIESREQUEST']._serialized_end=1603
+  _globals['_DROPCOPIESRESPONSE']._serialized_start=1605
+  _globals['_DROPCOPIESRESPONSE']._serialized_end=1641
+  _globals['_RECOVERYSERVICE']._serialized_start=1644
+  _globals['_RECOVERYSERVICE']._serialized_end=2085
 # @@protoc_insertion_point(module_scope)

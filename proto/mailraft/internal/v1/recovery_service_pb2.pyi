@@ -142,6 +142,7 @@ class SurveyedReplica(_message.Message):
     DAMAGE_FIELD_NUMBER: _builtins.int
     STORE_BYTES_FIELD_NUMBER: _builtins.int
     BASE_INDEX_FIELD_NUMBER: _builtins.int
+    DATA_AGE_MS_FIELD_NUMBER: _builtins.int
     group: _builtins.int
     replica_id: _builtins.int
     stopped: _builtins.bool
@@ -179,6 +180,10 @@ class SurveyedReplica(_message.Message):
     """For a copy: the disk usage of its entire store."""
     base_index: _builtins.int
     """For a running witness: the index up to which it has discarded its log."""
+    data_age_ms: _builtins.int
+    """For a running voter: its log has every write that was acknowledged longer ago than this. Absent
+    if that is unknown, as after a restart of the node.
+    """
     @_builtins.property
     def configuration(self) -> _raft_pb2.Configuration:
         """The latest configuration in the replica's log, whether or not it is committed."""
@@ -205,12 +210,15 @@ class SurveyedReplica(_message.Message):
         damage: _builtins.str = ...,
         store_bytes: _builtins.int = ...,
         base_index: _builtins.int = ...,
+        data_age_ms: _builtins.int | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["configuration", b"configuration"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_data_age_ms", b"_data_age_ms", "configuration", b"configuration", "data_age_ms", b"data_age_ms"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["amnesic", b"amnesic", "applied_index", b"applied_index", "base_index", b"base_index", "clock_ms", b"clock_ms", "commit_index", b"commit_index", "configuration", b"configuration", "copy", b"copy", "damage", b"damage", "group", b"group", "last_index", b"last_index", "last_term", b"last_term", "leader", b"leader", "leader_heard_ms", b"leader_heard_ms", "refilling", b"refilling", "replica_id", b"replica_id", "set_aside", b"set_aside", "stopped", b"stopped", "store_bytes", b"store_bytes", "term", b"term"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_data_age_ms", b"_data_age_ms", "amnesic", b"amnesic", "applied_index", b"applied_index", "base_index", b"base_index", "clock_ms", b"clock_ms", "commit_index", b"commit_index", "configuration", b"configuration", "copy", b"copy", "damage", b"damage", "data_age_ms", b"data_age_ms", "group", b"group", "last_index", b"last_index", "last_term", b"last_term", "leader", b"leader", "leader_heard_ms", b"leader_heard_ms", "refilling", b"refilling", "replica_id", b"replica_id", "set_aside", b"set_aside", "stopped", b"stopped", "store_bytes", b"store_bytes", "term", b"term"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__data_age_ms: _TypeAlias = _typing.Literal["data_age_ms"]  # noqa: Y015
+    _WhichOneofArgType__data_age_ms: _TypeAlias = _typing.Literal["_data_age_ms", b"_data_age_ms"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__data_age_ms) -> _WhichOneofReturnType__data_age_ms | None: ...
 
 Global___SurveyedReplica: _TypeAlias = SurveyedReplica  # noqa: Y015
 

@@ -100,8 +100,8 @@ def test_the_status_names_the_zone_with_a_majority() -> None:
     """The status also has one round-trip time for each pair of nodes."""
     status = ClusterStatus(build_overview(observe_zones("aac")))
     assert site_tables.format_zone_rows(status) == [
-        ("a", 2, 2, "NO: no quorum for 2 shards and the meta group"),
-        ("c", 1, 0, "yes"),
+        ("a", 2, 2, "NO: no quorum for 2 shards and the meta group", "unknown"),
+        ("c", 1, 0, "yes", "unknown"),
     ]
     links = [("n1/n2", "1.0 ms"), ("n1/n3", "80.0 ms"), ("n2/n3", "80.0 ms")]
     assert site_tables.format_link_rows(status) == links
