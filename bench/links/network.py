@@ -11,6 +11,7 @@ import itertools
 import mmap
 import os
 import shutil
+import socket
 import subprocess
 import sys
 from collections.abc import Iterable, Iterator, Sequence
@@ -89,7 +90,8 @@ class EmulatedNetwork:
 @contextmanager
 def create_network(directory: Path, hosts: int) -> Iterator[EmulatedNetwork]:
     """Create a network of `hosts` hosts, including the observer, for the duration of the block."""
-    if not _is_isolated():
+    has_only_loopback = [name for _, name in socket.if_nameindex()] == ["lo"]
+    if not (_is_isolated() or has_only_loopback):
         raise RuntimeError("call isolate_process() first, to leave the machine's network unchanged")
     program = directory / "relay"
     subprocess.run(["cc", "-O2", "-o", program, Path(__file__).with_name("relay.c")], check=True)

@@ -19,7 +19,7 @@ import shlex
 import subprocess
 import sys
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -48,6 +48,7 @@ class RunbookStep:
     typed: list[str] = field(default_factory=list)
     output: str = ""
     status: int = 0
+    duration_s: float = 0.0
 
 
 def parse_steps(page: str) -> list[RunbookStep]:
@@ -83,20 +84,23 @@ class Rehearsal:
         self._environment = environment
 
     async def run(
-        self, page: str, *, expect: Mapping[str, int | None] | None = None
+        self, page: str, *, expect: Mapping[str, int | None] | None = None, skip: str = ""
     ) -> AsyncIterator[RunbookStep]:
         """Run a runbook and yield each step after it has finished.
 
         `expect` maps commands, as written, to their expected nonzero exit status. None accepts any
-        status.
+        status. The commands that contain the text `skip` are left out.
         """
         for step in parse_steps(page):
+            if skip and skip in step.command:
+                continue
             await self.run_step(step, (expect or {}).get(step.command, 0))
             yield step
 
     async def run_step(self, step: RunbookStep, expect: int | None = 0) -> None:
         """Run one step, and assert its exit status unless `expect` is None."""
         print(f"\n{step.host}$ {step.command}", flush=True)
+        start_s = time.monotonic()
         if loop := _UNTIL.fullmatch(step.command):
             await self._run_until_success(step, loop["command"], float(loop["pause"]))
         elif loop := _FOR.fullmatch(step.command):
@@ -106,6 +110,7 @@ class Rehearsal:
                     break
         else:
             await self._run_command(step, step.command)
+        step.duration_s = time.monotonic() - start_s
         print(step.output, end="", flush=True)
         assert expect in (None, step.status), (
             f"{step.command}: exit status {step.status}, expected {expect}"
@@ -136,14 +141,19 @@ class Rehearsal:
 
 
 async def run_program(
-    step: RunbookStep, words: list[str], directory: Path, variables: Mapping[str, str]
+    step: RunbookStep,
+    words: list[str],
+    directory: Path,
+    variables: Mapping[str, str],
+    launcher: Sequence[str] = (),
 ) -> None:
     """Run a program with the input of a step, and record its output and exit status there."""
     program, *arguments = words
     assert program in {"mailraft", *_TOOLS}, f"runbooks may not use {program}"
+    command = (*commands.COMMAND, *arguments) if program == "mailraft" else words
     result = await asyncio.to_thread(
         subprocess.run,
-        (*commands.COMMAND, *arguments) if program == "mailraft" else words,
+        (*launcher, *command),
         cwd=directory,
         env={**os.environ, **variables},
         input="".join(f"{line}\n" for line in step.typed),

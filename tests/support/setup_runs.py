@@ -112,6 +112,7 @@ class LoopbackHost:
     def __init__(self, root: Path, number: int) -> None:
         self.root, self.name, self.address = root, f"mail{number}", get_address(number)
         self.imap_port, self.lmtp_port = ports.choose(2)
+        self.launcher: Sequence[str] = ()  # This command precedes that of each process.
         self.processes: dict[str, subprocess.Popen[bytes]] = {}
 
     def install(
@@ -176,7 +177,7 @@ class LoopbackHost:
     ) -> None:
         with (self.root / f"{unit}.log").open("ab") as log:
             self.processes[unit] = subprocess.Popen(
-                [python, "-P", "-m", "mailraft.cluster.cli", *arguments],
+                [*self.launcher, python, "-P", "-m", "mailraft.cluster.cli", *arguments],
                 env=os.environ | variables,
                 stdin=subprocess.PIPE,
                 stdout=log,

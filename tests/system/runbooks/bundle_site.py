@@ -26,9 +26,12 @@ from mailraft.cluster.setup.membership import list_members
 from mailraft.v1 import cluster_pb2
 from mailraft.wire.server.access import Role
 from runbook import UNTIL_S_MAX, Rehearsal, RunbookStep, parse_steps, run_program
-from setup_runs import DOMAIN, get_address
+from setup_runs import DOMAIN
 
 TLS_DIRECTORY = f"/etc/letsencrypt/live/mail.{DOMAIN}"
+DEFAULT_OPTIONS = (
+    f"--host mail1=192.0.2.1 --host mail2=192.0.2.2 --host mail3=192.0.2.3 --backup mail1:{STORE}"
+)
 _HOST_PATH = re.compile(r"(?<![^=])/(?=etc/|srv/|var/)")
 
 
@@ -50,7 +53,7 @@ class BundleSite(Rehearsal):
         }
         for number in range(1, 6):
             self.reinstall(number)
-            names[f"192.0.2.{number}"] = get_address(number)
+            names[f"192.0.2.{number}"] = self.hosts[f"mail{number}"].address
         self.store = self.hosts["mail1"].locate(STORE)
         super().__init__(self.home, {"XDG_CONFIG_HOME": str(self.home / ".config")}, names)
 
@@ -60,16 +63,18 @@ class BundleSite(Rehearsal):
         if name in self.hosts:
             self.hosts[name].kill()
             shutil.rmtree(self.hosts[name].root)
-        host = self.hosts[name] = BundleHost(self.home.parent / name, number)
+        host = self.hosts[name] = self._create_host(self.home.parent / name, number)
         host.locate(TLS_DIRECTORY).mkdir(parents=True)
         for source, target in (("mail.pem", "fullchain.pem"), ("mail.key", "privkey.pem")):
             shutil.copy(self._public / source, host.locate(TLS_DIRECTORY) / target)
 
-    async def create(self) -> None:
-        """Set up three hosts with two shards, and with the backup on the first host."""
-        hosts = " ".join(f"--host mail{each}=192.0.2.{each}" for each in (1, 2, 3))
+    def _create_host(self, root: Path, number: int) -> BundleHost:
+        return BundleHost(root, number)
+
+    async def create(self, options: str = DEFAULT_OPTIONS) -> None:
+        """Set up three hosts with two shards, by default with the backup on the first host."""
         await self.execute(
-            f"mailraft setup ~/mail --domain {DOMAIN} {hosts} --shards 2 --backup mail1:{STORE} "
+            f"mailraft setup ~/mail --domain {DOMAIN} {options} --shards 2 "
             f"--tls-certificate {TLS_DIRECTORY}/fullchain.pem"
         )
         for name in ("mail3", "mail2", "mail1"):  # The backup needs a complete cluster.
@@ -120,7 +125,8 @@ class BundleSite(Rehearsal):
         """Keep the backup service running until this task is cancelled."""
         while True:
             await asyncio.sleep(3)
-            self.hosts["mail1"].supervise_backup()
+            for host in self.hosts.values():
+                host.supervise_backup()
 
     async def _run_words(self, step: RunbookStep, words: list[str]) -> None:
         if step.host:
@@ -151,4 +157,4 @@ class BundleSite(Rehearsal):
         else:
             home = host.locate("/root")
             variables = {"XDG_CONFIG_HOME": str(home), **host.variables}
-            await run_program(step, [program, *arguments], home, variables)
+            await run_program(step, [program, *arguments], home, variables, host.launcher)
