@@ -13,7 +13,7 @@ A document of the journal also identifies the current run, and the writes of an 
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Sequence
-from typing import Final
+from typing import Final, Protocol
 
 from mailraft.accounts.copy.index import CopyIndex
 from mailraft.accounts.copy.target import CopyTarget
@@ -25,6 +25,19 @@ _PREFIX: Final = f"{JOURNAL.prefix}messages-"
 _LAST: Final = f"{_PREFIX}last"  # This name sorts after the numbered ones.
 PAIRS_PER_DOCUMENT: Final = 1_000
 _NO_ORIGINAL: Final = "-"
+
+
+class AppendJournal(Protocol):
+    """Records in the target of a copy which originals have been appended to it."""
+
+    def build_changes(self, original_ids: Sequence[str]) -> list[DocumentChange]:
+        """Return the changes that must be written atomically with the copies of some originals."""
+
+    def add(self, pairs: Sequence[tuple[str, str]]) -> None:
+        """Add the ids of originals and their copies, after the last changes have been written."""
+
+    async def flush(self) -> None:
+        """Save whatever must be recorded before a copy is expunged."""
 
 
 class CopyJournal:

@@ -350,6 +350,11 @@ def _generate_names(name: str, word: str = "restored") -> Iterator[str]:
         yield name.encode()[:max_bytes].decode(errors="ignore") + suffix
 
 
+def format_restored_name(name: str) -> str:
+    """Return the name under which a mailbox is restored if it must not have its own."""
+    return next(itertools.islice(_generate_names(name), 1, None))
+
+
 def _choose_spare_name(name: str, taken: Container[str]) -> str:
     alternatives = itertools.islice(_generate_names(name, "replaced"), 1, None)
     return next(each for each in alternatives if each not in taken)

@@ -15,7 +15,7 @@ from collections import defaultdict
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 
 from mailraft.accounts.copy.index import CopyIndex, CopyMode, Original
-from mailraft.accounts.copy.journal import CopyJournal
+from mailraft.accounts.copy.journal import AppendJournal
 from mailraft.accounts.copy.mailboxes import MailboxPlan
 from mailraft.accounts.copy.policy import CopyPolicy, CopyResult
 from mailraft.accounts.copy.source import CopySource, DamagedMessageError
@@ -55,7 +55,7 @@ class MessageWriter:
         source: CopySource,
         target: CopyTarget,
         index: CopyIndex,
-        journal: CopyJournal,
+        journal: AppendJournal,
         policy: CopyPolicy,
         result: CopyResult,
         on_appended: PairsCallback,

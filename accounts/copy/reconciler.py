@@ -12,7 +12,7 @@ from typing import Self
 from mailraft.accounts.copy import mailboxes
 from mailraft.accounts.copy.documents import DocumentWriter
 from mailraft.accounts.copy.index import PAGE_ROWS, CopyIndex
-from mailraft.accounts.copy.journal import CopyJournal
+from mailraft.accounts.copy.journal import AppendJournal, CopyJournal
 from mailraft.accounts.copy.mailboxes import MailboxPlan, MailboxPlanner
 from mailraft.accounts.copy.matching import FetchHashes, MessageMatcher
 from mailraft.accounts.copy.messages import MessageWriter, PairsCallback
@@ -60,10 +60,12 @@ class Reconciler:
         fetch_hashes: FetchHashes | None = None,
         on_appended: PairsCallback = _ignore,
         on_found: PairsCallback | None = None,
+        journal: AppendJournal | None = None,
     ) -> None:
         """Create a reconciler that adds its counts and notes to `result`.
 
         `on_found` receives the copies that the target already had, and `on_appended` the others.
+        A restore may pass a `journal` of its own.
         """
         self._source, self._target, self._policy = source, target, policy
         self._fetch_hashes, self._on_found = fetch_hashes, on_found
@@ -71,7 +73,7 @@ class Reconciler:
         self._journal = CopyJournal(target)
         self.documents = DocumentWriter(source, target, policy, self.result)
         self._messages = MessageWriter(
-            source, target, self.index, self._journal, policy, self.result, on_appended
+            source, target, self.index, journal or self._journal, policy, self.result, on_appended
         )
         self.mailbox_ids: dict[str, str] = {}  # The id of the copy for each original.
         self._state = ""  # The state of the source at the last pass, if that was completed.

@@ -19,9 +19,11 @@ U = TypeVar("U")
 READ_AHEAD = 8
 
 
-async def call_store(store: BackupStore, function: Callable[..., T], *arguments: object) -> T:
-    """Call a function that uses the store, in a thread if the store is remote."""
-    if not store.is_remote:
+async def call_store(
+    store: BackupStore | None, function: Callable[..., T], *arguments: object
+) -> T:
+    """Call a function that uses the store, in a thread if there is a store and it is remote."""
+    if store is None or not store.is_remote:
         return function(*arguments)
     return await call_in_thread(function, *arguments)
 

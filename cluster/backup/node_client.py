@@ -8,6 +8,7 @@ from collections import defaultdict
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
+from itertools import islice
 from typing import TYPE_CHECKING, Self, TypeVar
 
 import google_crc32c
@@ -22,6 +23,7 @@ from mailraft.internal.v1 import (
     backup_service_pb2_grpc,
     backup_status_pb2,
     raft_pb2,
+    record_pb2,
     snapshot_pb2,
 )
 from mailraft.internal.v1 import backup_service_pb2 as pb
@@ -29,6 +31,7 @@ from mailraft.node.consensus.forcing import count_forced_recoveries
 from mailraft.node.engine.records import AppliedPosition
 from mailraft.node.engine.snapshot import SnapshotPack
 from mailraft.node.mailstore.cold.rows import Position
+from mailraft.node.mailstore.recovery_points import ACCOUNTS_PER_READ_MAX
 from mailraft.node.peers.grpc_stream import PEER_OPTIONS
 from mailraft.v1 import cluster_pb2
 from mailraft.wire import errors
@@ -371,6 +374,33 @@ class BackupNodeClient:
             return messages
 
         return await self.call_with_retries(account_id, send)
+
+    async def fetch_recovery_points(
+        self, account_ids: Sequence[str]
+    ) -> dict[str, Sequence[record_pb2.RecoveryPointRecord]]:
+        """Return the recovery points of each account. A node before 0.9.0 has none."""
+        points: dict[str, Sequence[record_pb2.RecoveryPointRecord]] = {}
+        remaining = list(account_ids)
+
+        async def send(node: int) -> None:
+            group = find_shard(self.map, remaining[0])
+            in_group = (each for each in remaining if find_shard(self.map, each) == group)
+            names = list(islice(in_group, ACCOUNTS_PER_READ_MAX))
+            request = pb.ReadRecoveryPointsRequest(group=group, account_ids=names)
+            stub = self._get_stub(node)
+            try:
+                response = await stub.ReadRecoveryPoints(request, timeout=CONTENTS_S_MAX)
+            except grpc.aio.AioRpcError as error:
+                if error.code() != grpc.StatusCode.UNIMPLEMENTED:
+                    raise
+                points.update(dict.fromkeys(names, ()))
+            else:
+                points.update(zip(names, (each.points for each in response.accounts), strict=True))
+
+        while remaining:
+            await self.call_with_retries(remaining[0], send)
+            remaining = [each for each in remaining if each not in points]
+        return points
 
     async def repair_bodies(
         self, node: int, request: pb.RepairBodiesRequest, timeout_s: float

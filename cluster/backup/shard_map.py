@@ -4,8 +4,16 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+from mailraft.node.consensus.forcing import count_forced_recoveries
 from mailraft.v1 import cluster_pb2
 from mailraft.wire.slots import compute_slot
+
+
+def count_recoveries_of(cluster_map: cluster_pb2.ClusterMap, account_id: str) -> int:
+    """Return the number of forced recoveries of the shard that stores an account."""
+    group = find_shard(cluster_map, account_id)
+    [shard] = [each for each in cluster_map.shards if each.id == group]
+    return count_forced_recoveries(shard.configuration_version)
 
 
 def find_shard(cluster_map: cluster_pb2.ClusterMap, account_id: str) -> int:

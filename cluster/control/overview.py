@@ -285,7 +285,11 @@ def _iter_data_alarms(
     """Yield the (kind, message, shards) of each alarm about the data that a node stores."""
     if report.kept_copies:
         text = f"keeps {len(report.kept_copies)} copies from before a forced recovery"
-        yield "copies-kept", f"{text}: run mailraft unsafe drop-copies once no mail is missing", []
+        advice = (
+            "run mailraft restore account --all --before-recovery --from-copy DATA_DIR on its "
+            "host, and then mailraft unsafe drop-copies"
+        )
+        yield "copies-kept", f"{text}: {advice}", []
     stopped = _filter_groups(report, lambda each: each.stopped)
     if stopped:
         yield "replica-stopped", f"has stopped its replicas of {format_shards(stopped)}", stopped

@@ -151,8 +151,12 @@ RUNBOOKS: Mapping[str, AlarmRunbook] = {
         "docs/alerts.md#mailraftreplicadiverged",
     ),
     "copies-kept": AlarmRunbook(
-        "Delete the copies when you are sure that the forced recovery has lost no mail.",
-        ("mailraft unsafe drop-copies --dry-run",),
+        "Check whether the copies have mail that the cluster lacks. Restore it on the host of the "
+        "node, and then delete the copies.",
+        (
+            "mailraft unsafe drop-copies --dry-run",
+            "mailraft restore account --all --before-recovery --from-copy DATA_DIR",
+        ),
         "docs/runbooks/quorum-lost.md",
     ),
     "witness-log-growing": AlarmRunbook(

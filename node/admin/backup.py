@@ -29,6 +29,7 @@ from mailraft.node.common.throttle import BackgroundBudget, Throttle
 from mailraft.node.consensus.messages import entry_to_wire
 from mailraft.node.engine import keys
 from mailraft.node.engine.errors import CorruptionError, EngineError
+from mailraft.node.mailstore import recovery_points
 from mailraft.node.mailstore.accounts.name_pointers import list_forwarding_targets
 from mailraft.node.mailstore.splits import ownership
 from mailraft.node.repair.body_repair import LocalBodyRepair
@@ -144,20 +145,42 @@ class BackupService(backup_service_pb2_grpc.BackupServiceServicer):
         except (LogCorruptError, CorruptionError) as error:
             await context.abort(grpc.StatusCode.DATA_LOSS, str(error))
 
+    async def ReadRecoveryPoints(  # noqa: N802  # the name of the RPC
+        self, request: pb.ReadRecoveryPointsRequest, context: Context
+    ) -> pb.ReadRecoveryPointsResponse:
+        response = pb.ReadRecoveryPointsResponse()
+        try:
+            if len(request.account_ids) > recovery_points.ACCOUNTS_PER_READ_MAX:
+                raise errors.BadFieldError(
+                    f"account_ids: must have at most {recovery_points.ACCOUNTS_PER_READ_MAX} items"
+                )
+            await self._catch_up(request.group)
+            view = self._store.view(request.group)
+            for account_id in request.account_ids:
+                validate.check_account_id(account_id)
+                self._check_owned(request.group, account_id)
+                response.accounts.add(points=recovery_points.read_points(view, account_id))
+        except errors.MailraftError as error:
+            await errors.abort(context, error)
+        except EngineError as error:
+            await context.abort(grpc.StatusCode.DATA_LOSS, str(error))
+        return response
+
     async def ReadContents(  # noqa: N802  # the name of the RPC
         self, request: pb.ReadContentsRequest, context: Context
     ) -> AsyncIterator[pb.ReadContentsResponse]:
         try:
             validate.check_account_id(request.account_id)
             await self._catch_up(request.group)
-            self._check_owned(request)
+            self._check_owned(request.group, request.account_id)
             throttle = Throttle(self._budget)
             view = self._store.view(request.group).pin(bulk=True)
             batches = _iter_contents(view, request.account_id)
             async for batch in disk_reads.iterate(self._store.readers, batches):
                 yield pb.ReadContentsResponse(messages=batch)
                 await throttle.pace(STEP_BYTES)
-            self._check_owned(request)  # A split may have pruned the rows during the call.
+            # A split may have pruned the rows during the call.
+            self._check_owned(request.group, request.account_id)
         except errors.MailraftError as error:
             await errors.abort(context, error)
         except EngineError as error:
@@ -172,7 +195,9 @@ class BackupService(backup_service_pb2_grpc.BackupServiceServicer):
             throttle = Throttle(self._budget)
             repair = LocalBodyRepair(self._store, request.group, self._run_in_thread, throttle)
             response = await repair.run(request)
-            self._check_owned(request)  # After a split, the messages would seem not to exist.
+            self._check_owned(
+                request.group, request.account_id
+            )  # After a split, the messages would seem not to exist.
             if request.copies:
                 await self._runtime.wait_durable()
         except errors.MailraftError as error:
@@ -268,11 +293,11 @@ class BackupService(backup_service_pb2_grpc.BackupServiceServicer):
             )
         return record.last_slot
 
-    def _check_owned(self, request: pb.ReadContentsRequest | pb.RepairBodiesRequest) -> None:
-        slots = ownership.read_slots(self._store.view(request.group))
-        if compute_slot(request.account_id) not in slots:
+    def _check_owned(self, group: GroupId, account_id: str) -> None:
+        slots = ownership.read_slots(self._store.view(group))
+        if compute_slot(account_id) not in slots:
             raise errors.StaleRouteError(
-                f"shard {request.group} was split, and another one has this account"
+                f"shard {group} was split, and another one has this account"
             )
 
     def _version(self, group: GroupId) -> int:

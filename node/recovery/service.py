@@ -108,6 +108,17 @@ class RecoveryService(recovery_service_pb2_grpc.RecoveryServiceServicer):
         except (EngineError, LogCorruptError) as error:
             await context.abort(grpc.StatusCode.DATA_LOSS, str(error))
 
+    async def ListCopiedMail(  # noqa: N802  # the name of the RPC
+        self, request: recovery_service_pb2.ListCopiedMailRequest, context: Context
+    ) -> AsyncIterator[recovery_service_pb2.ListCopiedMailResponse]:
+        await self._require_same_cluster(request.cluster_id, context)
+        try:
+            async with aclosing(self._copies.list_mail(request.copy, request.group)) as responses:
+                async for response in responses:
+                    yield response
+        except (UnreadableCopyError, OSError) as error:
+            await errors.abort(context, errors.DataLossError(str(error)))
+
     async def DropCopies(  # noqa: N802  # the name of the RPC
         self, request: recovery_service_pb2.DropCopiesRequest, context: Context
     ) -> recovery_service_pb2.DropCopiesResponse:

@@ -100,13 +100,20 @@ class KeptCopies:
 
         Raises UnreadableCopyError.
         """
-        stores = {each.name: each for each in quarantine.list_retained(self._directory)}
-        if name not in stores:
-            raise UnreadableCopyError(f"the data directory of this node has no copy named {name}")
-        database = stores[name].database
+        database = self._find_database(name)
         async with aclosing(_read(database, str(group), str(last_index))) as read:
             async for frame in read:
                 yield frame
+
+    async def list_mail(
+        self, name: str, group: GroupId
+    ) -> AsyncGenerator[pb.ListCopiedMailResponse, None]:
+        """Yield the accounts and the messages of a group's copy. Raises UnreadableCopyError."""
+        frames = _read(self._find_database(name), str(group), copy_reader.MAIL_ARGUMENT)
+        async with aclosing(frames):
+            async for kind, data in frames:
+                if kind == copy_reader.MAIL:
+                    yield pb.ListCopiedMailResponse.FromString(data)
 
     def has_stores(self) -> bool:
         return bool(quarantine.list_retained(self._directory))
@@ -169,6 +176,12 @@ class KeptCopies:
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
+
+    def _find_database(self, name: str) -> Path:
+        for each in quarantine.list_retained(self._directory):
+            if each.name == name:
+                return each.database
+        raise UnreadableCopyError(f"the data directory of this node has no copy named {name}")
 
     async def _survey_store(self, each: RetainedStore) -> list[pb.SurveyedReplica]:
         async with self._read_slot:

@@ -9,6 +9,7 @@ depends on the arguments:
 - `DATABASE` lists the replicas in the store, in one SURVEYED frame.
 - `DATABASE GROUP LAST_INDEX` sends one replica: APPLIED, PACK..., END, ENTRY..., DONE.
 - `DATABASE GROUP bodies INDEX-ORDINAL...` searches for bodies, and sends one FOUND frame.
+- `DATABASE GROUP mail` lists the accounts and the messages of one replica: MAIL..., DONE.
 
 A FAILED frame can replace any frame, and ends the output.
 """
@@ -29,12 +30,15 @@ from mailraft.node.engine.errors import CorruptionError, EngineError, ReadFailed
 from mailraft.node.engine.files.extent import ReplicaExtent
 from mailraft.node.engine.files.kept_store import KeptStore, search_blob_files
 from mailraft.node.engine.records import encode_configuration
+from mailraft.node.repair import copied_mail
+from mailraft.node.repair.replayed_replica import ReplayedReplica
 from mailraft.node.runtime.snapshot_frames import end_to_wire, pack_to_wire
 
 HEAD: Final = struct.Struct("<BI")  # The kind of the frame, and the length of its payload.
 # The payloads are, in order: SurveyResponse, SnapshotOffer, SnapshotPack, SnapshotEnd, LogEntry,
-# the number of lost bodies, an error message, and ReadBodiesResponse.
-SURVEYED, APPLIED, PACK, END, ENTRY, DONE, FAILED, FOUND = range(8)
+# the number of lost bodies, an error message, ReadBodiesResponse and ListCopiedMailResponse.
+SURVEYED, APPLIED, PACK, END, ENTRY, DONE, FAILED, FOUND, MAIL = range(9)
+MAIL_ARGUMENT: Final = "mail"
 BODIES_ARGUMENT: Final = "bodies"
 FOUND_BYTES_MAX: Final = 2 * 1024 * 1024
 # A large store that does not open is searched only in part. It is kept if a body stays missing.
@@ -96,6 +100,17 @@ def send(store: KeptStore, group: GroupId, last_index: int, write: FrameWriter) 
     write(DONE, b"%d" % source.lost)
 
 
+def list_mail(store: KeptStore, group: GroupId, write: FrameWriter) -> None:
+    """Write the accounts and the messages that a replica has after all entries of its log."""
+    with closing(ReplayedReplica(store, group)) as replica:
+        for response in copied_mail.list_mail(replica):
+            write(MAIL, response.SerializeToString())
+        if replica.damage:
+            write(FAILED, replica.damage.encode())
+        else:
+            write(DONE, b"0")
+
+
 def find(database: Path, group: GroupId, names: Sequence[str], write: FrameWriter) -> None:
     """Write a FOUND frame with the intact bodies among the first positions that fit in it."""
     positions = [(int(index), int(ordinal)) for index, ordinal in (n.split("-") for n in names)]
@@ -144,7 +159,9 @@ def run(database: Path, arguments: Sequence[str], write: FrameWriter) -> None:
             find(database, int(arguments[0]), arguments[2:], write)
             return
         with closing(KeptStore(database)) as store:
-            if arguments:
+            if MAIL_ARGUMENT in arguments:
+                list_mail(store, int(arguments[0]), write)
+            elif arguments:
                 group, last_index = map(int, arguments)
                 send(store, group, last_index, write)
             else:

@@ -41,7 +41,7 @@ from mailraft.node.common.interfaces import (
 from mailraft.node.consensus import forcing
 from mailraft.node.consensus.host import RaftHost
 from mailraft.node.engine.errors import CorruptionError, FileDamagedError
-from mailraft.node.mailstore import renumber
+from mailraft.node.mailstore import recovery_points, renumber
 from mailraft.node.mailstore.machine import MailStateMachine
 from mailraft.node.mailstore.splits import ownership
 from mailraft.node.replica.shard import Leadership, Replica
@@ -190,13 +190,22 @@ class ReplicaManager:
         before = self._replicas.pop(group)
         before.stop("this replica was forced to become the only voter of its shard")
         self._store.forks.mark_forced(group)
+        committed = self._store.view(group).pin()
         self._apply_all(group, before.machine, stored)
-        first = forcing.first_index(forcing.count_forced_recoveries(configuration.version))
+        history = forcing.count_forced_recoveries(configuration.version)
+        first = forcing.first_index(history)
         effects = (
             renumber.compute_effects(self._store.view(group), first) if group != META_GROUP else ()
         )
         if group != META_GROUP and self._view.feature_level >= feature_levels.SUBMISSIONS:
             effects = (*effects, renumber.record_recovery(time.time_ns() // 1_000_000))
+        if group != META_GROUP and self._view.feature_level >= feature_levels.RECOVERY_POINTS:
+            effects += recovery_points.compute_effects(
+                committed,
+                self._store.view(group),
+                history=history,
+                previous_history=forcing.history_number(stored.last_index),
+            )
         applied = ApplyWrite(group, first, stored.hard_state.term + 1, effects)
         self._store.write([*forcing.build_writes(group, stored), applied])
         self._open(group, replica)

@@ -7,7 +7,7 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 
 from mailraft.cluster.backup.format.envelope import DamagedBackupError
-from mailraft.cluster.backup.restoring.replay import RestoredShard
+from mailraft.cluster.backup.restoring.shard_state import ShardState
 from mailraft.internal.v1 import record_pb2
 from mailraft.node.engine import keys
 from mailraft.wire import bodies
@@ -23,7 +23,7 @@ class AccountSnapshot:
     account_id: str
     record: record_pb2.AccountRecord
     mailboxes: tuple[record_pb2.MailboxRecord, ...]  # Sorted by mailbox number.
-    shard: RestoredShard
+    shard: ShardState
 
     @property
     def _prefix(self) -> bytes:
@@ -41,6 +41,12 @@ class AccountSnapshot:
         )
         messages = (record_pb2.MessageRecord.FromString(value) for _, value in rows)
         return _filter_visible(messages, {each.mailbox for each in self.mailboxes})
+
+    def iter_expunged(self) -> Iterator[record_pb2.MessageRecord]:
+        """Yield the messages that had been expunged, and could still be undeleted."""
+        end = keys.expunged_record(self._prefix, keys.INDEX_END)
+        for _, value in self.shard.view.scan(keys.expunged_record(self._prefix), end):
+            yield record_pb2.ExpungedRecord.FromString(value).message
 
     def load(self, messages: Iterable[record_pb2.MessageRecord] | None = None) -> None:
         """Load the account's rows and bodies, so that no later read waits for the backup store.
@@ -77,9 +83,7 @@ class AccountSnapshot:
         return read_body(self.shard, (position.index, position.ordinal), blob)
 
 
-def read_body(
-    shard: RestoredShard, position: tuple[int, int], blob: record_pb2.BlobRecord
-) -> bytes:
+def read_body(shard: ShardState, position: tuple[int, int], blob: record_pb2.BlobRecord) -> bytes:
     """Return message body number `ordinal` of log entry `index` after verifying its hash. Raises
     DamagedBackupError.
     """
@@ -91,13 +95,10 @@ def read_body(
     return raw
 
 
-def _read_part(shard: RestoredShard, part: record_pb2.BlobPart) -> bytes:
+def _read_part(shard: ShardState, part: record_pb2.BlobPart) -> bytes:
     compressed = shard.body(part.index, part.ordinal)
     if compressed is None:
-        for chunk, problem in shard.lost_bodies.items():
-            if chunk.first_index <= part.index <= chunk.last_index:
-                raise DamagedBackupError(problem)
-        raise DamagedBackupError(f"body {part.index}-{part.ordinal} is missing")
+        raise DamagedBackupError(shard.describe_missing_body(part.index, part.ordinal))
     try:
         return bodies.decode(compressed, part.size_bytes)
     except bodies.BodyCorruptError as error:
@@ -113,7 +114,7 @@ def read_document(snapshot: AccountSnapshot, name: str, record: record_pb2.Docum
     return content
 
 
-def read_account(shard: RestoredShard, account_id: str) -> AccountSnapshot | None:
+def read_account(shard: ShardState, account_id: str) -> AccountSnapshot | None:
     """Read an account from a restored shard, or return None if it did not exist at that time."""
     view = shard.view
     prefix = keys.account_prefix(compute_slot(account_id), account_id.encode())
@@ -143,7 +144,7 @@ def _filter_visible(
             yield message
 
 
-def iter_account_ids(shard: RestoredShard) -> Iterator[str]:
+def iter_account_ids(shard: ShardState) -> Iterator[str]:
     """Yield the IDs of all accounts that a restored shard owns."""
     position = b""
     while (row := next(shard.view.scan(position, keys.SHARD_ROWS), None)) is not None:

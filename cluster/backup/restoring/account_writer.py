@@ -14,6 +14,7 @@ from functools import partial
 
 from mailraft.accounts.copy.documents import DocumentWriter
 from mailraft.accounts.copy.index import CopyIndex
+from mailraft.accounts.copy.journal import AppendJournal
 from mailraft.accounts.copy.mailboxes import limit_expiry
 from mailraft.accounts.copy.matching import MessageHash
 from mailraft.accounts.copy.policy import CopyPolicy, CopyResult
@@ -58,6 +59,7 @@ async def write_account(
     policy: CopyPolicy,
     *,
     start_state: str = "",
+    journal: AppendJournal | None = None,
     repair_bodies: bool = False,
     dry_run: bool = False,
     on_progress: Callable[[int], None] = lambda _: None,
@@ -67,8 +69,9 @@ async def write_account(
 
     `on_mailboxes` receives the id of the copy for each mailbox of the source. With
     `repair_bodies`, the bodies of the messages that already exist are checked and repaired.
-    Whatever was added to the account after `start_state` is kept. Raises ColdMoveError,
-    DamagedBackupError or MailraftError.
+    Whatever was added to the account after `start_state` is kept. A source with a `journal` has
+    already left out the messages that stay deleted. Raises ColdMoveError, DamagedBackupError or
+    MailraftError.
     """
 
     async def move_cold(pairs: Sequence[tuple[message_pb2.Message, str]]) -> None:
@@ -89,7 +92,10 @@ async def write_account(
         CopyTarget(target.client, account),
         policy,
         result,
-        fetch_hashes=partial(_fetch_hashes, target.nodes, account.account_id),
+        fetch_hashes=partial(
+            _fetch_hashes, target.nodes, account.account_id, with_expunged=journal is None
+        ),
+        journal=journal,
         on_appended=on_appended,
         on_found=repair.check if repair_bodies else on_found,
     ) as reconciler:
@@ -131,7 +137,7 @@ def _list_damaged(
     source: BackupSnapshotSource, messages: Iterable[message_pb2.Message], result: CopyResult
 ) -> None:
     """Correct the result of a dry run for those messages to append whose bodies are lost."""
-    if not source.snapshot.shard.unreadable:
+    if not source.snapshot.shard.may_lack_bodies:
         return
     for message in messages:
         if problem := source.describe_damage(source.read_record(message)):
@@ -140,7 +146,9 @@ def _list_damaged(
             result.new_bytes -= message.size_bytes
 
 
-async def _fetch_hashes(nodes: BackupNodeClient, account_id: str) -> Iterable[MessageHash]:
+async def _fetch_hashes(
+    nodes: BackupNodeClient, account_id: str, *, with_expunged: bool
+) -> Iterable[MessageHash]:
     return (
         MessageHash(
             tokens.format_message_id(each.message),
@@ -149,4 +157,5 @@ async def _fetch_hashes(nodes: BackupNodeClient, account_id: str) -> Iterable[Me
             each.expunged,
         )
         for each in await nodes.fetch_contents(account_id) or ()
+        if with_expunged or not each.expunged
     )

@@ -5,7 +5,7 @@ from __future__ import annotations
 from contextlib import suppress
 
 from mailraft.client import AsyncClient, Consistency, ObjectType
-from mailraft.cluster.backup.restoring.replay import RestoredShard
+from mailraft.cluster.backup.restoring.shard_state import ShardState
 from mailraft.node.mailstore.queries import logins, queries
 from mailraft.v1 import account_pb2
 from mailraft.wire import errors, feature_levels, tokens
@@ -13,13 +13,13 @@ from mailraft.wire import errors, feature_levels, tokens
 _CREATION_MODSEQ = 1
 
 
-def has_saved_passwords(shard: RestoredShard, account_id: str) -> bool:
+def has_saved_passwords(shard: ShardState, account_id: str) -> bool:
     return bool(logins.list_passwords(shard.view, account_id))
 
 
 async def restore_logins(
     client: AsyncClient,
-    shard: RestoredShard,
+    shard: ShardState,
     account_id: str,
     *,
     resume: bool = False,

@@ -7,25 +7,27 @@ from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
 
-from mailraft.client import AsyncClient, Consistency
 from mailraft.cluster.backup.concurrency import call_store, enter_store
 from mailraft.cluster.backup.format.envelope import DamagedBackupError
 from mailraft.cluster.backup.format.manifest import SlotOwner
 from mailraft.cluster.backup.format.store import BackupStore, NotStoredError
 from mailraft.cluster.backup.restoring.account import (
-    AccountSnapshot,
     iter_account_ids,
     read_account,
 )
+from mailraft.cluster.backup.restoring.account_restore import AccountRestore
 from mailraft.cluster.backup.restoring.account_writer import AccountRestoreResult, RestoreTarget
 from mailraft.cluster.backup.restoring.base_backups import NotArchivedError
-from mailraft.cluster.backup.restoring.renamed import NameIsAliasError
+from mailraft.cluster.backup.restoring.lost_account import (
+    ACCOUNT_ERRORS,
+    LostAccountRestore,
+    describe_old_account,
+    find_successor,
+)
 from mailraft.cluster.backup.restoring.replay import RestoredShard, reconstruct_shard
-from mailraft.cluster.backup.restoring.restore import AccountRestore, count_recoveries
+from mailraft.cluster.backup.restoring.restore import count_recoveries
 from mailraft.cluster.backup.restoring.snapshot_source import list_unreadable
 from mailraft.cluster.errors import ClusterError
-from mailraft.node.mailstore.queries import queries
-from mailraft.wire import errors
 from mailraft.wire.slots import compute_slot
 
 
@@ -56,12 +58,7 @@ async def restore_lost_mail(
     Raises ClusterError if no shard had a forced recovery, or MailraftError.
     """
     histories = count_recoveries(target, cluster_id)
-    slots: dict[int, set[int]] = {group: set() for group, count in histories.items() if count}
-    for each in target.map.slots:
-        if each.shard in slots:
-            slots[each.shard].update(range(each.first_slot, each.last_slot + 1))
-    if not any(slots.values()):
-        raise ClusterError("no shard had a forced recovery", "specify a time with --at instead")
+    slots = collect_recovered_slots(target)
     result = RecoveryRestoreResult()
     restore = AccountRestore(
         store,
@@ -105,6 +102,18 @@ async def restore_lost_mail(
     return result
 
 
+def collect_recovered_slots(target: RestoreTarget) -> dict[int, set[int]]:
+    """Return the slots of each shard that had a forced recovery, or raise ClusterError."""
+    histories = count_recoveries(target, target.map.cluster_id)
+    slots: dict[int, set[int]] = {group: set() for group, count in histories.items() if count}
+    for each in target.map.slots:
+        if each.shard in slots:
+            slots[each.shard].update(range(each.first_slot, each.last_slot + 1))
+    if not any(slots.values()):
+        raise ClusterError("no shard had a forced recovery", "specify a time with --at instead")
+    return slots
+
+
 def _select_accounts(
     account_ids: Collection[str] | None, slots: Collection[int], shard: RestoredShard
 ) -> list[str]:
@@ -124,33 +133,16 @@ async def _restore_one(
     snapshot = await call_store(restore.store, read_account, shard, name)
     if snapshot is None:
         result.failed.append(f"{name}: the account did not exist before the recovery")
-    elif reason := await _find_reason_to_skip(restore.target.client, snapshot):
+        return
+    points = await restore.target.nodes.fetch_recovery_points([name])
+    old = describe_old_account(snapshot, points[name])
+    live, reason = await find_successor(restore.target.client, snapshot, old)
+    if reason:
         result.notes.append(
             f"{name} was skipped, because {reason}; to restore it anyway, name it alone"
         )
-    else:
-        try:
-            result.accounts.append(await restore.write(snapshot, name))
-        except (
-            DamagedBackupError,
-            NameIsAliasError,
-            errors.AccountNotFoundError,
-            errors.LimitReachedError,
-            errors.OverQuotaError,
-        ) as error:
-            result.failed.append(f"{name}: {error}")
-
-
-async def _find_reason_to_skip(client: AsyncClient, snapshot: AccountSnapshot) -> str:
-    """Return why a restore could undo a deletion or give mail to another person, or ""."""
-    created_ms = snapshot.record.created_ms
+        return
     try:
-        live = await client.get_account(snapshot.account_id, consistency=Consistency.LINEARIZABLE)
-    except errors.AccountNotFoundError as error:
-        # Without a later deletion, the recovery has lost the creation of the account.
-        # After a wrong date, a later deletion can have an earlier time, so any unknown one counts.
-        deleted_ms = int(error.metadata.get("deleted_time_ms", "0"))
-        known_ms = queries.deletion_time_ms(snapshot.shard.view, snapshot.account_id)
-        is_deleted = deleted_ms >= created_ms or deleted_ms not in (0, known_ms)
-        return "it has been deleted or renamed since" if is_deleted else ""
-    return "" if live.created_time_ms == created_ms else "it has been created again"
+        result.accounts.append(await LostAccountRestore(restore, snapshot, old).write(name, live))
+    except ACCOUNT_ERRORS as error:
+        result.failed.append(f"{name}: {error}")

@@ -30,6 +30,15 @@ async def check_not_alias(client: AsyncClient, account_id: str, name: str) -> No
     raise NameIsAliasError(f"{name!r} is now an alias of {', '.join(alias.targets)}", hint)
 
 
+async def find_new_name(client: AsyncClient, name: str) -> str:
+    """Return the account to which a rename has left an alias with this name, or ""."""
+    try:
+        alias = await client.get_alias(name)
+    except errors.AliasNotFoundError:
+        return ""
+    return alias.targets[0] if await _is_left_by_rename(client, alias) else ""
+
+
 async def suggest_other_name(client: AsyncClient, account_id: str) -> str:
     """Return the hint for an account that did not exist at the restored time."""
     names = ("OLD", account_id)

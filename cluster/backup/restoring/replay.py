@@ -34,11 +34,12 @@ from mailraft.cluster.backup.restoring.base_backups import BaseBackups, NotArchi
 from mailraft.cluster.backup.restoring.known_backups import KnownBackups
 from mailraft.cluster.backup.restoring.partial_base import PartialBase
 from mailraft.cluster.backup.restoring.rewinds import find_last_rewind, list_wrong_dates
+from mailraft.cluster.backup.restoring.shard_state import ShardState
 from mailraft.cluster.backup.restoring.shortfall import PARTIAL_HINT, RestoreGoal
 from mailraft.cluster.backup.time_format import format_time
 from mailraft.cluster.backup.wrong_dates import WRONG_CLOCK
 from mailraft.cluster.errors import ClusterError
-from mailraft.internal.v1 import command_pb2, record_pb2
+from mailraft.internal.v1 import command_pb2
 from mailraft.node.common.interfaces import (
     AppendEntries,
     ApplyWrite,
@@ -52,6 +53,7 @@ from mailraft.node.common.interfaces import (
     View,
     replica_id,
 )
+from mailraft.node.consensus.forcing import history_number
 from mailraft.node.engine import keys
 from mailraft.node.engine.errors import DiskError
 from mailraft.node.engine.records import AppliedPosition, encode_applied
@@ -68,7 +70,6 @@ from mailraft.node.engine.store import NodeStore
 from mailraft.node.mailstore import shard_clock
 from mailraft.node.mailstore.machine import MailStateMachine
 from mailraft.node.mailstore.splits import ownership
-from mailraft.wire.slots import compute_slot
 
 # The temporary engine acts as a single node with the only replica.
 _NODE = 1
@@ -76,7 +77,7 @@ _REPLICA = replica_id(_NODE, 1)
 _SINGLE_VOTER = Configuration(1, (_REPLICA,))
 
 
-class RestoredShard:
+class RestoredShard(ShardState):
     """A shard in a temporary engine, which can be read and advanced by applying log entries."""
 
     def __init__(
@@ -87,16 +88,9 @@ class RestoredShard:
         assigned: Collection[int] = ownership.ALL_SLOTS,
     ) -> None:
         # The engine keeps the number of the base backup's shard when the log continues in a child.
-        self._store, self.group = store, group
-        # After a forced recovery, the state may claim slots that the backup assigns to a child.
-        self.assigned = assigned
+        super().__init__(group, assigned, partial)
+        self._store = store
         self._last_effects: Effects = ()
-        self.partial = partial  # This is None if the whole base backup was loaded.
-        self.notes: list[str] = []  # These name the damaged files that were skipped.
-        # This describes each damaged chunk of bodies that was to be loaded.
-        self.lost_bodies: dict[BackupChunk, str] = partial.lost_bodies if partial else {}
-        self.unreadable: list[str] = []  # The wanted messages whose bodies are lost.
-        self.shortfall: ClusterError | None = None  # Why this is not the requested state.
         self._machine = MailStateMachine()
 
     @property
@@ -104,28 +98,15 @@ class RestoredShard:
         return self.partial or self._store.view(self.group)
 
     @property
-    def clock_ms(self) -> int:
-        """The highest timestamp of any command that has been applied."""
-        row = self.view.get(keys.SHARD_CLOCK) or b""
-        return record_pb2.ClockRecord.FromString(row).clock_ms
-
-    @property
     def position(self) -> tuple[int, int, bytes]:
         """The applied index, term and digest. Live replicas have the same digest at that index."""
         return self._store.applied(self.group)
 
-    def collect_slots(self) -> set[int]:
-        """Return the slots that the shard owns in its current state."""
-        stored = ownership.read_slots(self.view)
-        return {each for each in self.assigned if each in stored}
-
-    def owns(self, name: str) -> bool:
-        """Return False if the rows of an account or an alias are stale copies from a split."""
-        slot = compute_slot(name)
-        return slot in self.assigned and slot in ownership.read_slots(self.view)
+    @property
+    def history(self) -> int:
+        return history_number(self.position[0])
 
     def body(self, index: int, ordinal: int) -> bytes | None:
-        """Return a stored body in its compressed form, or None if it is missing."""
         return self._store.body(self.group, index, ordinal)
 
     def snapshot(self, *, bodies_above: int) -> SnapshotSource:

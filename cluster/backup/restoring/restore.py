@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-import time
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable
 from contextlib import AbstractContextManager, AsyncExitStack, suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -11,15 +10,8 @@ from pathlib import Path
 
 from google.protobuf.json_format import ParseDict
 
-from mailraft.accounts.addresses.directory import FORWARD_ATTRIBUTE, forwarding_targets
 from mailraft.accounts.copy.policy import CopyPolicy
-from mailraft.accounts.copy.quota import put_back_quota, update_account_record
 from mailraft.accounts.copy.target import read_state
-from mailraft.accounts.personal_names import PERSONAL_NAME_ATTRIBUTE
-from mailraft.accounts.shares.private_mailboxes import describe_exposure
-from mailraft.accounts.submissions.history import refuse_requests_of_old_cluster
-from mailraft.client import AsyncClient, Consistency
-from mailraft.client.ids import request_ids
 from mailraft.cluster.backup.concurrency import call_store, enter_store
 from mailraft.cluster.backup.format.archive import list_segment_names, load_head, read_head
 from mailraft.cluster.backup.format.envelope import DamagedBackupError
@@ -31,6 +23,14 @@ from mailraft.cluster.backup.restoring.account import (
     iter_account_ids,
     read_account,
 )
+from mailraft.cluster.backup.restoring.account_restore import (
+    UNFINISHED_ATTRIBUTE,
+    AccountRestore,
+    check_none_lost,
+    create_account_from,
+    mark_logins_restored,
+    refuse_lost_requests,
+)
 from mailraft.cluster.backup.restoring.account_writer import (
     AccountRestoreResult,
     RestoreTarget,
@@ -39,25 +39,26 @@ from mailraft.cluster.backup.restoring.account_writer import (
 )
 from mailraft.cluster.backup.restoring.base_backups import NotArchivedError
 from mailraft.cluster.backup.restoring.cold_messages import ColdMessageMover
+from mailraft.cluster.backup.restoring.comparison import find_account
 from mailraft.cluster.backup.restoring.known_backups import KnownBackups
 from mailraft.cluster.backup.restoring.logins import has_saved_passwords, restore_logins
+from mailraft.cluster.backup.restoring.lost_account import (
+    LostAccountRestore,
+    describe_old_account,
+    find_successor,
+)
 from mailraft.cluster.backup.restoring.names import SavedNames
-from mailraft.cluster.backup.restoring.renamed import check_not_alias, suggest_other_name
+from mailraft.cluster.backup.restoring.renamed import suggest_other_name
 from mailraft.cluster.backup.restoring.replay import RestoredShard, reconstruct_shard
-from mailraft.cluster.backup.restoring.rights import SavedRights, describe_omitted_rights
-from mailraft.cluster.backup.restoring.shortfall import PARTIAL_HINT
+from mailraft.cluster.backup.restoring.rights import SavedRights
 from mailraft.cluster.backup.restoring.snapshot_source import BackupSnapshotSource, list_unreadable
 from mailraft.cluster.backup.shard_map import find_shard
 from mailraft.cluster.errors import ClusterError, ExitCode
 from mailraft.common.concurrency import run_concurrently
-from mailraft.internal.v1 import backup_service_pb2 as pb
 from mailraft.node.consensus.forcing import count_forced_recoveries
-from mailraft.node.services.convert import to_account, to_attribute_records
-from mailraft.v1 import account_pb2, admin_pb2, cluster_pb2
-from mailraft.wire import errors, feature_levels, limits, reserved_attributes, tokens
-from mailraft.wire.data_kinds import Operation, Treatment
-from mailraft.wire.documents import PASSWORDS
-from mailraft.wire.expiry import get_default_ages
+from mailraft.v1 import admin_pb2, cluster_pb2
+from mailraft.wire import errors, tokens
+from mailraft.wire.data_kinds import Operation
 from mailraft.wire.name_search import WEB_ACCOUNT
 from mailraft.wire.slots import SLOTS, compute_slot
 
@@ -74,10 +75,6 @@ __all__ = [
 
 # The number of accounts that are restored concurrently.
 CONCURRENT = 8
-# An account that a restore has created has this attribute until its logins are restored too.
-UNFINISHED_ATTRIBUTE = reserved_attributes.UNFINISHED_RESTORE
-_DISPLACED_PREFIX = reserved_attributes.DISPLACED_VALUE_PREFIX
-
 ProgressCallback = Callable[[int], None]
 
 
@@ -183,7 +180,10 @@ async def restore_account(
             dry_run=dry_run,
             on_progress=on_progress,
         )
-        result = await restore.write(snapshot, name, start_state)
+        if before_recovery and name == account_id and mailbox is None:
+            result = await _restore_lost_changes(restore, snapshot, start_state)
+        else:
+            result = await restore.write(snapshot, name, start_state)
         is_asked_to_keep = keep_new or before_recovery or into or mailbox is not None
         if result.kept and may_end_early and not is_asked_to_keep:
             result.notes.append(
@@ -193,119 +193,17 @@ async def restore_account(
         return replace(result, notes=[*shard.notes, *result.notes])
 
 
-@dataclass(frozen=True, slots=True)
-class AccountRestore:
-    """Writes accounts of a reconstructed shard. `restore_account` describes the options."""
-
-    store: BackupStore
-    cluster_id: str
-    target: RestoreTarget
-    on_progress: ProgressCallback
-    mailbox: str | None = None
-    keep_new: bool = False
-    before_recovery: bool = False
-    requeue: bool = False
-    accept_partial: bool = False
-    dry_run: bool = False
-
-    async def write(
-        self, snapshot: AccountSnapshot, name: str, start_state: str = ""
-    ) -> AccountRestoreResult:
-        """Restore a loaded snapshot into the account `name`, which is created if necessary."""
-        client = self.target.client
-        source = BackupSnapshotSource(snapshot, self.mailbox)
-        live = await _find_account(client, name)
-        policy = self._choose_policy(snapshot, name, live)
-        if live is None:
-            await check_not_alias(client, snapshot.account_id, name)
-        if self.dry_run:
-            result = await self._preview(source, name, live, policy, start_state)
-        else:
-            # A body that the backup has lost is needed only if the account lacks its message.
-            if snapshot.shard.unreadable:
-                await self._preview(source, name, live, policy, start_state)
-            live, notes = await self._prepare_account(snapshot, name, live, policy)
-            if self.target.map.cluster_id != self.cluster_id:
-                await _refuse_lost_requests(client, snapshot, live)
-            result = await write_account(
-                self.target,
-                source,
-                live,
-                policy,
-                start_state=start_state,
-                repair_bodies=True,
-                on_progress=self.on_progress,
-            )
-            result.notes += notes
-        if live is None:
-            return result
-        saved = to_account(snapshot.account_id, snapshot.record)
-        if name != snapshot.account_id and forwarding_targets(saved):
-            result.notes.append("forwarding is not restored into another account")
-        if result.appended:
-            result.notes += describe_exposure(live)
-        if result.mailboxes or not policy.same_account:
-            result.notes += await call_store(self.store, describe_omitted_rights, snapshot)
-        return result
-
-    async def _preview(
-        self,
-        source: BackupSnapshotSource,
-        name: str,
-        live: account_pb2.Account | None,
-        policy: CopyPolicy,
-        start_state: str,
-    ) -> AccountRestoreResult:
-        """Return what would change. Raises DamagedBackupError if that is less than required."""
-        if live is None:
-            result = await preview_new_account(source, name, policy, with_subjects=True)
-        else:
-            result = await write_account(
-                self.target, source, live, policy, start_state=start_state, dry_run=True
-            )
-        if not self.accept_partial:
-            _check_none_lost(result.damaged)
-        return result
-
-    def _choose_policy(
-        self, snapshot: AccountSnapshot, name: str, live: account_pb2.Account | None
-    ) -> CopyPolicy:
-        has_same_name = name == snapshot.account_id
-        # IDs are comparable only within the same incarnation of the account.
-        same = live is not None and live.created_time_ms == snapshot.record.created_ms
-        same = same and has_same_name and self.target.map.cluster_id == self.cluster_id
-        # A state that is earlier than the requested one is no reason to undo anything.
-        only_adds = self.before_recovery or snapshot.shard.shortfall is not None
-        return CopyPolicy(
-            operation=Operation.RESTORE if has_same_name else Operation.RESTORE_INTO,
-            same_account=same,
-            keep=self.keep_new or only_adds or not same or self.mailbox is not None,
-            stay_deleted=self.before_recovery,
-            keep_later_changes=only_adds,
-            requeue=self.requeue,
-            is_partial=self.mailbox is not None,
-            default_ages=get_default_ages(self.target.map.policy),
-        )
-
-    async def _prepare_account(
-        self,
-        snapshot: AccountSnapshot,
-        name: str,
-        live: account_pb2.Account | None,
-        policy: CopyPolicy,
-    ) -> tuple[account_pb2.Account, list[str]]:
-        """Create a missing account with its logins, and return it with notes for the operator."""
-        target = self.target
-        has_logins = PASSWORDS.get_treatment(policy.operation) is not Treatment.SKIP
-        is_moved = target.map.cluster_id != self.cluster_id
-        account = live or await _create(
-            target, snapshot, name, above_earlier=is_moved, is_marked=has_logins
-        )
-        if not has_logins or UNFINISHED_ATTRIBUTE not in account.attributes:
-            return account, []
-        notes = await restore_logins(target.client, snapshot.shard, name, resume=live is not None)
-        await _mark_logins_restored(target.client, snapshot)
-        return account, notes
+async def _restore_lost_changes(
+    restore: AccountRestore, snapshot: AccountSnapshot, start_state: str
+) -> AccountRestoreResult:
+    """Restore what a recovery has lost, or the whole account if that has been deleted since."""
+    name = snapshot.account_id
+    points = await restore.target.nodes.fetch_recovery_points([name])
+    old = describe_old_account(snapshot, points[name])
+    live, reason = await find_successor(restore.target.client, snapshot, old)
+    if reason:
+        return await restore.write(snapshot, name, start_state)
+    return await LostAccountRestore(restore, snapshot, old).write(name, live)
 
 
 def _has_lost_head(store: BackupStore, cluster_id: str) -> bool:
@@ -314,12 +212,6 @@ def _has_lost_head(store: BackupStore, cluster_id: str) -> bool:
         if read_head(store, cluster_id):
             return False
     return bool(load_head(store, cluster_id) or list_segment_names(store, cluster_id))
-
-
-def _check_none_lost(problems: Sequence[str]) -> None:
-    if problems:
-        message = f"{len(problems)} messages cannot be restored; the first is of {problems[0]}"
-        raise DamagedBackupError(message, PARTIAL_HINT)
 
 
 async def restore_cluster(
@@ -385,7 +277,7 @@ async def restore_cluster(
                 remaining -= slots
                 continue
             if not accept_partial:
-                _check_none_lost(shard.unreadable)
+                check_none_lost(shard.unreadable)
             shard.assigned = shard.collect_slots() & remaining
             remaining.difference_update(shard.assigned)
             await _restore_shard(
@@ -411,7 +303,7 @@ async def _check_shards(
     remaining = set(range(SLOTS))
     while remaining:
         async with enter_store(store, reconstruct(SlotOwner(min(remaining)))) as shard:
-            _check_none_lost(shard.unreadable)
+            check_none_lost(shard.unreadable)
             remaining -= shard.collect_slots()
 
 
@@ -514,13 +406,15 @@ async def _restore_one(
     snapshot, name = source.snapshot, source.snapshot.account_id
     if dry_run:
         return await preview_new_account(source, name, policy, with_subjects=False)
-    account = await _find_account(target.client, name)
+    account = await find_account(target.client, name)
     # Only an account that a restore has created, or a later one of its name, has a restore epoch.
     was_restored = account is not None and tokens.decode_incarnation(account.incarnation)[0] > 0
     if account is None:
         has_passwords = has_saved_passwords(snapshot.shard, name)
-        account = await _create(target, snapshot, name, above_earlier=True, is_marked=has_passwords)
-    await _refuse_lost_requests(target.client, snapshot, account)
+        account = await create_account_from(
+            target, snapshot, name, above_earlier=True, is_marked=has_passwords
+        )
+    await refuse_lost_requests(target.client, snapshot, account)
     rights.add_account(snapshot, account)
     is_unfinished = UNFINISHED_ATTRIBUTE in account.attributes
     notes = await restore_logins(
@@ -531,7 +425,7 @@ async def _restore_one(
         is_repeated=was_restored and not is_unfinished,
     )
     if is_unfinished:
-        await _mark_logins_restored(target.client, snapshot)
+        await mark_logins_restored(target.client, snapshot)
     result = await write_account(
         target,
         source,
@@ -541,19 +435,6 @@ async def _restore_one(
         on_mailboxes=partial(rights.add_grants, snapshot, account),
     )
     return replace(result, notes=[*result.notes, *notes])
-
-
-async def _refuse_lost_requests(
-    client: AsyncClient, snapshot: AccountSnapshot, account: account_pb2.Account
-) -> None:
-    """Keep the retry of a submission that the old cluster has accepted from being sent again."""
-    # A request ID belongs to the name under which it was used, and `$web` sends nothing.
-    if account.account_id != snapshot.account_id or account.account_id == WEB_ACCOUNT:
-        return
-    guarded = client.for_incarnation(account.account_id, account.incarnation)
-    # A cluster that cannot store documents cannot send either.
-    with suppress(errors.FeatureNotEnabledError):
-        await refuse_requests_of_old_cluster(guarded, account, snapshot.shard.clock_ms)
 
 
 def _add_to_totals(totals: ClusterRestoreResult, result: AccountRestoreResult) -> None:
@@ -568,82 +449,6 @@ def _add_to_totals(totals: ClusterRestoreResult, result: AccountRestoreResult) -
     totals.damaged += result.damaged
     totals.documents += result.documents
     totals.requeued += result.requeued
-
-
-async def _find_account(client: AsyncClient, account_id: str) -> account_pb2.Account | None:
-    with suppress(errors.AccountNotFoundError):
-        return await client.get_account(account_id, consistency=Consistency.LINEARIZABLE)
-    return None
-
-
-async def _create(
-    target: RestoreTarget,
-    snapshot: AccountSnapshot,
-    name: str,
-    *,
-    above_earlier: bool,
-    is_marked: bool = False,
-) -> account_pb2.Account:
-    """Create the account `name` with the quota and attributes of the snapshot, and return it.
-
-    `above_earlier` means that the snapshot is from another cluster, so the new account must not
-    reuse that account's states or UIDVALIDITY values. `is_marked` adds UNFINISHED_ATTRIBUTE.
-    """
-    record = snapshot.record
-    saved = to_account(name, record)
-    put_back_quota(saved)
-    # These attributes describe an operation that was in progress at the time of the backup.
-    omitted = (*reserved_attributes.RENAME_MARKS.patterns, UNFINISHED_ATTRIBUTE)
-    if name != snapshot.account_id:
-        # The owner of another account has not chosen these forwarding addresses or this name.
-        omitted += (FORWARD_ATTRIBUTE, PERSONAL_NAME_ATTRIBUTE)
-    attributes = {
-        key: value for key, value in saved.attributes.items() if not key.startswith(omitted)
-    }
-    if is_marked:
-        attributes[UNFINISHED_ATTRIBUTE] = snapshot.account_id
-    shares_limit = target.map.feature_level < feature_levels.RESERVED_ATTRIBUTES
-    if is_marked and shares_limit and len(attributes) > limits.ATTRIBUTES_MAX:
-        # The marker takes the place of an application's attribute, and records its key.
-        displaced = max(
-            attributes.keys() - {UNFINISHED_ATTRIBUTE},
-            key=lambda key: (not key.startswith("mailraft."), -len(key.encode()), key),
-        )
-        del attributes[displaced]
-        attributes[UNFINISHED_ATTRIBUTE] = _DISPLACED_PREFIX + displaced
-    if not above_earlier:
-        return await target.client.create_account(
-            name,
-            max_bytes=saved.quota.max_bytes,
-            max_messages=saved.quota.max_messages,
-            attributes=attributes,
-            undelete_window_ms=record.undelete_window_ms,
-        )
-    request = pb.CreateRestoredRequest(
-        account_id=name,
-        quota_bytes=saved.quota.max_bytes,
-        quota_messages=saved.quota.max_messages,
-        attributes=to_attribute_records(attributes.items()),
-        undelete_window_ms=record.undelete_window_ms,
-        # Use the current time, so that two restores of the same backup get different epochs.
-        restore_epoch=max(record.restore_epoch + 1, int(time.time())),
-        last_uid_validity=record.last_uid_validity,
-        request_id=request_ids.next(),
-    )
-    await target.nodes.create_restored(request)
-    return await target.client.get_account(name, consistency=Consistency.LINEARIZABLE)
-
-
-async def _mark_logins_restored(client: AsyncClient, snapshot: AccountSnapshot) -> None:
-    saved = to_account(snapshot.account_id, snapshot.record).attributes
-
-    def remove_marker(account: account_pb2.Account) -> None:
-        marker = account.attributes.pop(UNFINISHED_ATTRIBUTE, "")
-        key = marker.removeprefix(_DISPLACED_PREFIX)
-        if key != marker and key in saved and key not in account.attributes:
-            account.attributes[key] = saved[key]
-
-    await update_account_record(client, snapshot.account_id, remove_marker)
 
 
 def count_recoveries(target: RestoreTarget, cluster_id: str) -> dict[int, int]:

@@ -13,7 +13,7 @@ from mailraft.client import paths
 from mailraft.client.calls import INBOX_ID
 from mailraft.cluster.backup.format.envelope import DamagedBackupError
 from mailraft.cluster.backup.restoring.account import AccountSnapshot, read_account, read_document
-from mailraft.cluster.backup.restoring.replay import RestoredShard
+from mailraft.cluster.backup.restoring.shard_state import ShardState
 from mailraft.cluster.errors import ClusterError, ExitCode
 from mailraft.internal.v1 import command_pb2, record_pb2
 from mailraft.node.mailstore.queries.documents import scan_documents
@@ -109,7 +109,7 @@ class BackupSnapshotSource:
     async def read_small_bodies(self, messages: Sequence[message_pb2.Message]) -> dict[str, bytes]:
         return {}  # A snapshot is local, so there are no calls to save.
 
-    async def read_body(self, message: message_pb2.Message) -> bytes:
+    async def read_body(self, message: message_pb2.Message) -> bytes | None:
         record = self.read_record(message)
         try:
             return self.snapshot.read_raw(record)
@@ -135,7 +135,7 @@ class BackupSnapshotSource:
 
 
 def list_unreadable(
-    shard: RestoredShard, account_ids: Iterable[str], mailbox: str | None = None
+    shard: ShardState, account_ids: Iterable[str], mailbox: str | None = None
 ) -> list[str]:
     """Load and read all that a restore of some accounts needs, and describe each lost message.
 

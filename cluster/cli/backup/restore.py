@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager
 from dataclasses import asdict
 from functools import partial
-from typing import TYPE_CHECKING, Annotated
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, NamedTuple
 
 import typer
 
@@ -42,6 +43,22 @@ app = typer.Typer(
     rich_markup_mode=None,
 )
 
+
+class _Failure(NamedTuple):
+    """How the command reports that some mail was not restored."""
+
+    reason: str
+    hint: str
+
+
+_BACKUP_FAILURE = _Failure(
+    "BACKUP_DAMAGED",
+    "everything else was restored; to find an intact backup, run: mailraft backup verify",
+)
+_COPY_FAILURE = _Failure(
+    "RESTORE_INCOMPLETE",
+    "the rest is not affected; for what is unreadable, try another old node or the backup",
+)
 
 AtOption = Annotated[
     int | None,
@@ -78,7 +95,7 @@ RequeueOption = Annotated[
 @admin_command
 async def restore_account(
     session: CommandSession,
-    store: StoreOption,
+    store: StoreOption = "",
     accounts: Annotated[
         list[str] | None,
         typer.Argument(
@@ -115,6 +132,16 @@ async def restore_account(
     all_accounts: Annotated[
         bool, typer.Option("--all", help="With --before-recovery, restore every account.")
     ] = False,
+    from_copy: Annotated[
+        Path | None,
+        typer.Option(
+            "--from-copy",
+            metavar="DIRECTORY",
+            help="With --before-recovery, read a kept copy or the data directory of an old node "
+            "instead of a backup.",
+            show_default=False,
+        ),
+    ] = None,
     requeue: RequeueOption = False,
     accept_partial: AcceptPartialOption = False,
     of: ClusterIdOption = "",
@@ -135,9 +162,13 @@ async def restore_account(
     If the store cannot supply the requested state, nothing is changed. Lost bodies of existing
     messages are repaired.
 
+    With --from-copy, the mail that a forced recovery has lost comes from the disk of an old node,
+    which is only read. The command can be repeated, also with other copies and with a backup. It
+    names whatever it cannot restore, and then exits with status 1.
+
     Example: mailraft restore account alice --store /srv/backup
     """
-    from mailraft.cluster.backup.restoring import recovery, restore
+    from mailraft.cluster.backup.restoring import from_copies, recovery, restore
 
     if all_accounts == bool(accounts):
         raise typer.BadParameter("specify either ACCOUNT or --all")
@@ -150,6 +181,27 @@ async def restore_account(
         raise typer.BadParameter("--before-recovery cannot be combined with --at or --backup")
     if mailbox is not None and requeue:
         raise typer.BadParameter("--mailbox and --requeue cannot be combined")
+    if from_copy is not None:
+        if not before_recovery or mailbox is not None:
+            raise typer.BadParameter("--from-copy needs --before-recovery, and allows no --mailbox")
+        if into:
+            await references.warn_if_new(session, into)
+        async with _open_target(session) as target:
+            with show_progress("restoring", 0) as bar:
+                results = await from_copies.restore_from_copy(
+                    from_copy,
+                    target,
+                    accounts or None,
+                    into=into,
+                    requeue=requeue,
+                    dry_run=dry_run,
+                    scratch_directory=scratch,
+                    on_progress=bar.advance,
+                )
+        _report_accounts(session, results, _COPY_FAILURE, dry_run=dry_run)
+        return
+    if not store:
+        raise typer.BadParameter("specify --store, or --from-copy with --before-recovery")
     start_s = time.monotonic()
     backup_store, cluster_id = await asyncio.to_thread(open_store, store, of, key_file)
     async with _open_target(session) as target:
@@ -166,7 +218,7 @@ async def restore_account(
                     scratch_directory=scratch,
                     on_progress=bar.advance,
                 )
-            _report_accounts(session, results, dry_run=dry_run)
+            _report_accounts(session, results, _BACKUP_FAILURE, dry_run=dry_run)
             return
         await references.warn_if_new(session, into or account)
         with show_progress("restoring", 0) as bar:
@@ -191,7 +243,8 @@ async def restore_account(
     line += f" in {time.monotonic() - start_s:.1f} s"
     session.print_result(line, asdict(result), dry=dry_run)
     if session.output is Output.TABLE:
-        _print_preview(result.preview)
+        for each in _format_preview(result.preview):
+            print_text(each)
     await references.warn_of_stale(session, result.account_id)
     _report_problems(session, result.notes, result.damaged)
 
@@ -318,7 +371,7 @@ def _format_account(result: AccountRestoreResult) -> str:
 
 
 def _report_accounts(
-    session: CommandSession, result: RecoveryRestoreResult, *, dry_run: bool
+    session: CommandSession, result: RecoveryRestoreResult, failure: _Failure, *, dry_run: bool
 ) -> None:
     """Print the totals of a restore of several accounts, and a line for each that has changed."""
     appended = sum(each.appended for each in result.accounts)
@@ -329,25 +382,31 @@ def _report_accounts(
     for each in result.accounts:
         if each.appended or each.changed or each.mailboxes or each.documents or each.repaired:
             lines.append(_format_account(each))
+            lines += _format_preview([mailbox for mailbox in each.preview if mailbox.messages])
         lines += [f"{each.account_id}: {note}" for note in each.notes]
         problems += each.damaged
-    _report_problems(session, [*lines, *result.notes], problems)
+    _report_problems(session, [*lines, *result.notes], problems, failure)
 
 
-def _print_preview(mailboxes: list[MailboxPreview]) -> None:
+def _format_preview(mailboxes: list[MailboxPreview]) -> Iterator[str]:
     for each in mailboxes:
-        print_text(f"{each.mailbox}: {each.messages} messages")
+        yield f"{each.mailbox}: {each.messages} messages"
         for subject in each.subjects:
-            print_text(f"  {' '.join(subject.split()) or '(no subject)'}")
+            yield f"  {' '.join(subject.split()) or '(no subject)'}"
         if more := each.messages - len(each.subjects):
-            print_text(f"  and {more} more")
+            yield f"  and {more} more"
 
 
 def _format_counts(**counts: int) -> str:
     return "".join(f" {name}={count}" for name, count in counts.items() if count)
 
 
-def _report_problems(session: CommandSession, notes: list[str], problems: list[str]) -> None:
+def _report_problems(
+    session: CommandSession,
+    notes: list[str],
+    problems: list[str],
+    failure: _Failure = _BACKUP_FAILURE,
+) -> None:
     """Print the notes and problems of a restore, and exit with an error if there are problems."""
     if session.output is Output.TABLE:
         for note in notes:
@@ -356,8 +415,7 @@ def _report_problems(session: CommandSession, notes: list[str], problems: list[s
             print_text(problem, err=True)
     if problems:
         message = f"{len(problems)} messages or accounts could not be restored intact"
-        hint = "everything else was restored; to find an intact backup, run: mailraft backup verify"
-        fail(session.output, "BACKUP_DAMAGED", message, hint, ExitCode.FAILED)
+        fail(session.output, failure.reason, message, failure.hint, ExitCode.FAILED)
 
 
 async def _restore_settings(

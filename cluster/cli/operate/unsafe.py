@@ -5,6 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import Sequence
 from contextlib import suppress
+from dataclasses import asdict
 from typing import Annotated
 
 import typer
@@ -129,16 +130,18 @@ async def drop_copies(session: CommandSession, dry_run: DryRunOption = False) ->
     """Delete the replica copies that a recovery left behind.
 
     `recover` deletes nothing: the copies that it did not use stay in the nodes' data directories.
-    They may hold the only copy of lost messages, so drop them only when you are sure that no mail
-    is missing. Nodes also fetch missing bodies from them, so the command is rejected while a node
-    does not respond, a replica is being repaired, or a shard lacks a quorum.
+    They may hold the only copy of lost messages. The command compares each copy with the cluster,
+    and warns if it has mail that the cluster lacks or cannot be checked. Restore such mail first,
+    with `mailraft restore account --from-copy`. Nodes also fetch missing bodies from the copies, so
+    the command is rejected while a node does not respond, a replica is being repaired, or a shard
+    lacks a quorum.
 
     Example: mailraft unsafe drop-copies --dry-run
     """
     async with recovery.open_recovery(session.operator, session.node_credentials) as recoverer:
         plan = await recoverer.make_plan()
         kept = [plan.format_location(node, name) for node, name in plan.kept]
-        document: dict[str, object] = {"kept": kept}
+        document: dict[str, object] = {"kept": kept, "copies": []}
         if not kept:
             session.print_result("there are no copies to drop", document)
             return
@@ -149,14 +152,40 @@ async def drop_copies(session: CommandSession, dry_run: DryRunOption = False) ->
                 "mailraft unsafe recover",
             )
         await recoverer.check_copies_unneeded()
-        if session.output is Output.TABLE:
-            typer.echo("\n".join(kept))
+        document["copies"] = await _check_copies(session, plan)
         if not dry_run:
             nodes = " ".join(plan.name(each) for each in sorted({n for n, _ in plan.kept}))
             _confirm_typed(f"drop copies of {nodes}")
             await recoverer.check_copies_unneeded()  # The prompt may have waited for long.
             await recoverer.drop(plan.kept)
     session.print_result(f"dropped {len(kept)} copies", document, dry=dry_run)
+
+
+async def _check_copies(session: CommandSession, plan: RecoveryPlan) -> list[dict[str, object]]:
+    """Print what each kept copy has that the cluster lacks, and return that for the JSON output."""
+    from mailraft.cluster.backup.node_client import BackupNodeClient
+    from mailraft.cluster.ops.kept_mail import KeptMailChecker
+
+    documents: list[dict[str, object]] = []
+    cluster_map = await session.operator.map()
+    async with (
+        BackupNodeClient(cluster_map, session.node_credentials, session.operator.map) as nodes,
+        session.connection.client() as client,
+    ):
+        checker = KeptMailChecker(client, nodes)
+        for node, name in plan.kept:
+            location = plan.format_location(node, name)
+            found = await checker.check(node, name)
+            documents.append({"copy": location, "state": found.state, **asdict(found)})
+            if session.output is Output.TABLE:
+                print_text(f"{location} {found.describe()}")
+            if found.state != "none":
+                # Released scripts drop copies unconditionally, so this is no reason to refuse.
+                session.warn(
+                    f"dropping {location} can lose mail; first run on its host: mailraft restore "
+                    f"account --all --before-recovery --from-copy DATA_DIR/{name}"
+                )
+    return documents
 
 
 @app.command("drop-packs")
@@ -350,7 +379,11 @@ def _print_next_steps(plan: RecoveryPlan, lost_bodies: int, *, repair_packs: boo
         steps += [f"mailraft node remove {plan.name(n)} --force" for n in plan.unreachable]
     steps.append("mailraft rebalance start, once there are enough nodes")
     steps.append("run mailraft cluster status until no shard is under-replicated")
-    steps.append("mailraft unsafe drop-copies, once you are sure that no mail is missing")
+    steps.append(
+        "mailraft restore account --all --before-recovery, with --store for a backup, and with "
+        "--from-copy on each old host whose disk has survived"
+    )
+    steps.append("mailraft unsafe drop-copies, once its dry run finds no missing mail")
     for position, step in enumerate(steps, 1):
         typer.echo(f"  {position}. {step}")
 

@@ -3,10 +3,7 @@
 from __future__ import annotations
 
 import os
-import shutil
-import tempfile
-from collections.abc import Iterator
-from contextlib import closing, contextmanager
+from contextlib import closing
 from pathlib import Path
 
 from mailraft.cluster.errors import SettingsError
@@ -23,7 +20,7 @@ def check_data_directory(directory: Path, cluster_id: str, node: int) -> None:
     """Raise SettingsError unless a node can open this data directory, or create it."""
     from mailraft.node.engine import errors
     from mailraft.node.engine.files.data_directory import check_identity
-    from mailraft.node.engine.files.kept_store import KeptStore
+    from mailraft.node.engine.files.kept_store import KeptStore, link_database
     from mailraft.node.engine.records import StoreIdentity
     from mailraft.node.engine.store import DATABASE_DIRECTORY, WATERMARK_FILE
 
@@ -40,7 +37,7 @@ def check_data_directory(directory: Path, cluster_id: str, node: int) -> None:
     if not file_status.exists(database / "CURRENT"):
         return
     try:
-        with _link_database(database) as links, closing(KeptStore(links)) as store:
+        with link_database(database) as links, closing(KeptStore(links)) as store:
             if (owner := store.read_identity()) is not None:
                 check_identity(owner, StoreIdentity(cluster_id, node), str(directory))
     except (
@@ -53,22 +50,6 @@ def check_data_directory(directory: Path, cluster_id: str, node: int) -> None:
         # A running node may delete a file while it is being read, and a node with a damaged store
         # starts and rebuilds the store from its peers.
         pass
-
-
-@contextmanager
-def _link_database(database: Path) -> Iterator[Path]:
-    """Yield a temporary directory with a link to each of RocksDB's files.
-
-    rocksdict rewrites its own configuration file even if it opens a database read-only, which must
-    not happen in the directory of a running node.
-    """
-    with tempfile.TemporaryDirectory(prefix="mailraft-check-") as directory:
-        for path in database.absolute().iterdir():
-            if path.suffix == ".json":
-                shutil.copy(path, directory)
-            else:
-                Path(directory, path.name).symlink_to(path)
-        yield Path(directory)
 
 
 def check_audit_file(path: Path, data_directory: Path | None) -> None:

@@ -22,12 +22,13 @@ from mailraft.node.engine.records import StoreIdentity
 class DatabaseLock:
     """Locks the directory of a database, because RocksDB's lock is void once LOCK is deleted."""
 
-    def __init__(self, database: Path) -> None:
-        """Acquire the lock. Raises StoreLockedError or OSError."""
+    def __init__(self, database: Path, *, is_shared: bool = False) -> None:
+        """Acquire the lock, which readers may share. Raises StoreLockedError or OSError."""
+        mode = fcntl.LOCK_SH if is_shared else fcntl.LOCK_EX
         self._descriptor = os.open(database, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
         self._close = weakref.finalize(self, os.close, self._descriptor)
         try:
-            fcntl.flock(self._descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            fcntl.flock(self._descriptor, mode | fcntl.LOCK_NB)
         except BlockingIOError:
             self._close()
             raise build_locked_error(database) from None

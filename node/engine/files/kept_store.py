@@ -7,8 +7,11 @@ state. A message body may be skipped, because the replica then fetches it from a
 from __future__ import annotations
 
 import heapq
+import shutil
+import tempfile
 import time
-from collections.abc import Collection, Iterator
+from collections.abc import Callable, Collection, Iterator
+from contextlib import contextmanager
 from itertools import chain, groupby
 from operator import itemgetter
 from pathlib import Path
@@ -25,6 +28,7 @@ from mailraft.node.engine.log import GroupLog
 from mailraft.node.engine.options import MIB, StoreOptions
 from mailraft.node.engine.rocks import RocksBackend
 from mailraft.node.engine.snapshot import BODY_FAMILY, SnapshotSource
+from mailraft.node.engine.view import StateView
 from mailraft.wire import bodies
 
 # The store is read once, sequentially, so a small cache is enough.
@@ -48,6 +52,11 @@ class KeptStore:
         data = self._backend.get(keys.META, keys.NODE)
         return None if data is None else records.decode_identity(data)
 
+    @property
+    def sequence(self) -> int:
+        """The sequence number of the last write that the store contains."""
+        return self._backend.sequence
+
     def groups(self) -> list[GroupId]:
         """Return the groups that have a replica in this store. Raises CorruptionError."""
         rows = self._backend.scan(keys.META, *keys.GROUP_RECORDS)
@@ -61,6 +70,19 @@ class KeptStore:
     def source(self, group: GroupId) -> SalvageSource:
         """Return a snapshot source for a group's applied state. Raises EngineError."""
         return SalvageSource(self._backend, load_group(self._backend, group))
+
+    def view(self, group: GroupId) -> StateView:
+        """Return a view of a group's applied state. Raises EngineError."""
+        return StateView(self._backend, load_group(self._backend, group).state_prefix)
+
+    def body_reader(self, group: GroupId) -> Callable[[int, int], bytes | None]:
+        """Return a function that reads a group's body by index and ordinal, if it is intact."""
+        generation = load_group(self._backend, group).metadata.generation
+
+        def read(index: int, ordinal: int) -> bytes | None:
+            return _read(self._backend, keys.body(group, generation, index, ordinal))
+
+        return read
 
     def entries(self, group: GroupId, last: int) -> Iterator[Entry]:
         """Yield the log entries after the applied index, up to `last`. Raises LogCorruptError."""
@@ -93,6 +115,22 @@ class KeptStore:
 
     def _log(self, state: GroupState) -> GroupLog:
         return GroupLog(self._backend, {state.group: state}, state.group)
+
+
+@contextmanager
+def link_database(database: Path, parent: Path | None = None) -> Iterator[Path]:
+    """Yield a temporary directory in `parent` with a link to each of RocksDB's files.
+
+    rocksdict rewrites its own configuration file even if it opens a database read-only, which must
+    not happen in the directory of a running node, or in a copy that has to stay unchanged.
+    """
+    with tempfile.TemporaryDirectory(prefix="mailraft-check-", dir=parent) as directory:
+        for path in database.absolute().iterdir():
+            if path.suffix == ".json":
+                shutil.copy(path, directory)
+            else:
+                Path(directory, path.name).symlink_to(path)
+        yield Path(directory)
 
 
 def search_blob_files(

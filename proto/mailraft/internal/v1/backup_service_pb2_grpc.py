@@ -51,6 +51,11 @@ class BackupServiceStub:
                 request_serializer=mailraft_dot_internal_dot_v1_dot_backup__service__pb2.ReadContentsRequest.SerializeToString,
                 response_deserializer=mailraft_dot_internal_dot_v1_dot_backup__service__pb2.ReadContentsResponse.FromString,
                 _registered_method=True)
+        self.ReadRecoveryPoints = channel.unary_unary(
+                '/mailraft.internal.v1.BackupService/ReadRecoveryPoints',
+                request_serializer=mailraft_dot_internal_dot_v1_dot_backup__service__pb2.ReadRecoveryPointsRequest.SerializeToString,
+                response_deserializer=mailraft_dot_internal_dot_v1_dot_backup__service__pb2.ReadRecoveryPointsResponse.FromString,
+                _registered_method=True)
         self.RepairBodies = channel.unary_unary(
                 '/mailraft.internal.v1.BackupService/RepairBodies',
                 request_serializer=mailraft_dot_internal_dot_v1_dot_backup__service__pb2.RepairBodiesRequest.SerializeToString,
@@ -112,6 +117,14 @@ class BackupServiceServicer:
         """Streams the content hash of every message that an account has now, in order of message number,
         without reading the bodies. Errors: the same as for ReadShard, ACCOUNT_NOT_FOUND and
         STALE_ROUTE.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ReadRecoveryPoints(self, request, context):
+        """Returns what forced recoveries have recorded about some accounts, including deleted ones.
+        Errors: the same as for ReadShard, and STALE_ROUTE. Nodes before 0.9.0 return UNIMPLEMENTED.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -185,6 +198,11 @@ def add_BackupServiceServicer_to_server(servicer, server):
                     servicer.ReadContents,
                     request_deserializer=mailraft_dot_internal_dot_v1_dot_backup__service__pb2.ReadContentsRequest.FromString,
                     response_serializer=mailraft_dot_internal_dot_v1_dot_backup__service__pb2.ReadContentsResponse.SerializeToString,
+            ),
+            'ReadRecoveryPoints': grpc.unary_unary_rpc_method_handler(
+                    servicer.ReadRecoveryPoints,
+                    request_deserializer=mailraft_dot_internal_dot_v1_dot_backup__service__pb2.ReadRecoveryPointsRequest.FromString,
+                    response_serializer=mailraft_dot_internal_dot_v1_dot_backup__service__pb2.ReadRecoveryPointsResponse.SerializeToString,
             ),
             'RepairBodies': grpc.unary_unary_rpc_method_handler(
                     servicer.RepairBodies,
@@ -300,6 +318,33 @@ class BackupService:
             '/mailraft.internal.v1.BackupService/ReadContents',
             mailraft_dot_internal_dot_v1_dot_backup__service__pb2.ReadContentsRequest.SerializeToString,
             mailraft_dot_internal_dot_v1_dot_backup__service__pb2.ReadContentsResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ReadRecoveryPoints(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/mailraft.internal.v1.BackupService/ReadRecoveryPoints',
+            mailraft_dot_internal_dot_v1_dot_backup__service__pb2.ReadRecoveryPointsRequest.SerializeToString,
+            mailraft_dot_internal_dot_v1_dot_backup__service__pb2.ReadRecoveryPointsResponse.FromString,
             options,
             channel_credentials,
             insecure,

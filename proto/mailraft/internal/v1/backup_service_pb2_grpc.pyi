@@ -52,6 +52,10 @@ class BackupServiceStub:
     without reading the bodies. Errors: the same as for ReadShard, ACCOUNT_NOT_FOUND and
     STALE_ROUTE.
     """
+    ReadRecoveryPoints: _grpc.UnaryUnaryMultiCallable[_backup_service_pb2.ReadRecoveryPointsRequest, _backup_service_pb2.ReadRecoveryPointsResponse]
+    """Returns what forced recoveries have recorded about some accounts, including deleted ones.
+    Errors: the same as for ReadShard, and STALE_ROUTE. Nodes before 0.9.0 return UNIMPLEMENTED.
+    """
     RepairBodies: _grpc.UnaryUnaryMultiCallable[_backup_service_pb2.RepairBodiesRequest, _backup_service_pb2.RepairBodiesResponse]
     """Checks this node's copies of the bodies of some messages, and replaces lost ones with the given
     copies if those match their records. Errors: the same as for ReadShard, and STALE_ROUTE. Nodes
@@ -103,6 +107,10 @@ class BackupServiceAsyncStub(BackupServiceStub):
     """Streams the content hash of every message that an account has now, in order of message number,
     without reading the bodies. Errors: the same as for ReadShard, ACCOUNT_NOT_FOUND and
     STALE_ROUTE.
+    """
+    ReadRecoveryPoints: _aio.UnaryUnaryMultiCallable[_backup_service_pb2.ReadRecoveryPointsRequest, _backup_service_pb2.ReadRecoveryPointsResponse]  # type: ignore[assignment]
+    """Returns what forced recoveries have recorded about some accounts, including deleted ones.
+    Errors: the same as for ReadShard, and STALE_ROUTE. Nodes before 0.9.0 return UNIMPLEMENTED.
     """
     RepairBodies: _aio.UnaryUnaryMultiCallable[_backup_service_pb2.RepairBodiesRequest, _backup_service_pb2.RepairBodiesResponse]  # type: ignore[assignment]
     """Checks this node's copies of the bodies of some messages, and replaces lost ones with the given
@@ -170,6 +178,16 @@ class BackupServiceServicer(metaclass=_abc_1.ABCMeta):
         """Streams the content hash of every message that an account has now, in order of message number,
         without reading the bodies. Errors: the same as for ReadShard, ACCOUNT_NOT_FOUND and
         STALE_ROUTE.
+        """
+
+    @_abc_1.abstractmethod
+    def ReadRecoveryPoints(
+        self,
+        request: _backup_service_pb2.ReadRecoveryPointsRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_backup_service_pb2.ReadRecoveryPointsResponse, _abc.Awaitable[_backup_service_pb2.ReadRecoveryPointsResponse]]:
+        """Returns what forced recoveries have recorded about some accounts, including deleted ones.
+        Errors: the same as for ReadShard, and STALE_ROUTE. Nodes before 0.9.0 return UNIMPLEMENTED.
         """
 
     @_abc_1.abstractmethod

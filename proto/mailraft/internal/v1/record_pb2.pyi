@@ -418,6 +418,74 @@ class AccountTombstone(_message.Message):
 Global___AccountTombstone: _TypeAlias = AccountTombstone  # noqa: Y015
 
 @_typing.final
+class RecoveryPointRecord(_message.Message):
+    """How much of an account survived a forced recovery. The row outlasts the account, so that a restore
+    can tell the mail that the recovery lost from the mail that was deleted afterwards.
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    FORMAT_FIELD_NUMBER: _builtins.int
+    HISTORY_FIELD_NUMBER: _builtins.int
+    PREVIOUS_HISTORY_FIELD_NUMBER: _builtins.int
+    CREATED_MS_FIELD_NUMBER: _builtins.int
+    MODSEQ_FIELD_NUMBER: _builtins.int
+    UNCOMMITTED_FIELD_NUMBER: _builtins.int
+    format: _builtins.int
+    history: _builtins.int
+    """The history that the recovery began, and the history of the replica from which it continued."""
+    previous_history: _builtins.int
+    created_ms: _builtins.int
+    """The creation time of the account, which identifies its incarnation."""
+    modseq: _builtins.int
+    """The account's MODSEQ after the last entry that was known to be committed."""
+    @_builtins.property
+    def uncommitted(self) -> _containers.RepeatedCompositeFieldContainer[Global___UncommittedMessage]:
+        """The messages that the later entries of the surviving log have stored. The lost majority may
+        have replaced those entries, and given the same numbers to other messages.
+        """
+
+    def __init__(
+        self,
+        *,
+        format: _builtins.int = ...,
+        history: _builtins.int = ...,
+        previous_history: _builtins.int = ...,
+        created_ms: _builtins.int = ...,
+        modseq: _builtins.int = ...,
+        uncommitted: _abc.Iterable[Global___UncommittedMessage] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["created_ms", b"created_ms", "format", b"format", "history", b"history", "modseq", b"modseq", "previous_history", b"previous_history", "uncommitted", b"uncommitted"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RecoveryPointRecord: _TypeAlias = RecoveryPointRecord  # noqa: Y015
+
+@_typing.final
+class UncommittedMessage(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    MESSAGE_FIELD_NUMBER: _builtins.int
+    SHA256_FIELD_NUMBER: _builtins.int
+    message: _builtins.int
+    sha256: _builtins.bytes
+    def __init__(
+        self,
+        *,
+        message: _builtins.int = ...,
+        sha256: _builtins.bytes = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["message", b"message", "sha256", b"sha256"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___UncommittedMessage: _TypeAlias = UncommittedMessage  # noqa: Y015
+
+@_typing.final
 class PasswordRecord(_message.Message):
     """A password of an account."""
 

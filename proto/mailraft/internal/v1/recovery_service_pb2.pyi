@@ -369,6 +369,118 @@ class ForceResponse(_message.Message):
 Global___ForceResponse: _TypeAlias = ForceResponse  # noqa: Y015
 
 @_typing.final
+class ListCopiedMailRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    CLUSTER_ID_FIELD_NUMBER: _builtins.int
+    COPY_FIELD_NUMBER: _builtins.int
+    GROUP_FIELD_NUMBER: _builtins.int
+    cluster_id: _builtins.str
+    copy: _builtins.str
+    """The name of the store; see SurveyedReplica.copy."""
+    group: _builtins.int
+    def __init__(
+        self,
+        *,
+        cluster_id: _builtins.str = ...,
+        copy: _builtins.str = ...,
+        group: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "copy", b"copy", "group", b"group"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ListCopiedMailRequest: _TypeAlias = ListCopiedMailRequest  # noqa: Y015
+
+@_typing.final
+class ListCopiedMailResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ACCOUNTS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def accounts(self) -> _containers.RepeatedCompositeFieldContainer[Global___CopiedAccount]:
+        """An account with many messages continues in the next response."""
+
+    def __init__(
+        self,
+        *,
+        accounts: _abc.Iterable[Global___CopiedAccount] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["accounts", b"accounts"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ListCopiedMailResponse: _TypeAlias = ListCopiedMailResponse  # noqa: Y015
+
+@_typing.final
+class CopiedAccount(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ACCOUNT_ID_FIELD_NUMBER: _builtins.int
+    CREATED_MS_FIELD_NUMBER: _builtins.int
+    CREATION_FIELD_NUMBER: _builtins.int
+    MESSAGES_FIELD_NUMBER: _builtins.int
+    QUEUED_MODSEQS_FIELD_NUMBER: _builtins.int
+    account_id: _builtins.str
+    created_ms: _builtins.int
+    creation: _builtins.str
+    """The value of the attribute "mailraft.creation"."""
+    @_builtins.property
+    def messages(self) -> _containers.RepeatedCompositeFieldContainer[Global___CopiedMessage]: ...
+    @_builtins.property
+    def queued_modseqs(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """For each outgoing mail in the account's queue, the MODSEQ at which it was queued."""
+
+    def __init__(
+        self,
+        *,
+        account_id: _builtins.str = ...,
+        created_ms: _builtins.int = ...,
+        creation: _builtins.str = ...,
+        messages: _abc.Iterable[Global___CopiedMessage] | None = ...,
+        queued_modseqs: _abc.Iterable[_builtins.int] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["account_id", b"account_id", "created_ms", b"created_ms", "creation", b"creation", "messages", b"messages", "queued_modseqs", b"queued_modseqs"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___CopiedAccount: _TypeAlias = CopiedAccount  # noqa: Y015
+
+@_typing.final
+class CopiedMessage(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    MESSAGE_FIELD_NUMBER: _builtins.int
+    SHA256_FIELD_NUMBER: _builtins.int
+    CREATED_MODSEQ_FIELD_NUMBER: _builtins.int
+    INTERNAL_TIME_MS_FIELD_NUMBER: _builtins.int
+    message: _builtins.int
+    sha256: _builtins.bytes
+    created_modseq: _builtins.int
+    internal_time_ms: _builtins.int
+    def __init__(
+        self,
+        *,
+        message: _builtins.int = ...,
+        sha256: _builtins.bytes = ...,
+        created_modseq: _builtins.int = ...,
+        internal_time_ms: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["created_modseq", b"created_modseq", "internal_time_ms", b"internal_time_ms", "message", b"message", "sha256", b"sha256"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___CopiedMessage: _TypeAlias = CopiedMessage  # noqa: Y015
+
+@_typing.final
 class DropCopiesRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 

@@ -49,6 +49,11 @@ class RecoveryServiceStub:
                 request_serializer=mailraft_dot_internal_dot_v1_dot_recovery__service__pb2.ReadWitnessLogRequest.SerializeToString,
                 response_deserializer=mailraft_dot_internal_dot_v1_dot_recovery__service__pb2.ReadWitnessLogResponse.FromString,
                 _registered_method=True)
+        self.ListCopiedMail = channel.unary_stream(
+                '/mailraft.internal.v1.RecoveryService/ListCopiedMail',
+                request_serializer=mailraft_dot_internal_dot_v1_dot_recovery__service__pb2.ListCopiedMailRequest.SerializeToString,
+                response_deserializer=mailraft_dot_internal_dot_v1_dot_recovery__service__pb2.ListCopiedMailResponse.FromString,
+                _registered_method=True)
         self.DropCopies = channel.unary_unary(
                 '/mailraft.internal.v1.RecoveryService/DropCopies',
                 request_serializer=mailraft_dot_internal_dot_v1_dot_recovery__service__pb2.DropCopiesRequest.SerializeToString,
@@ -91,6 +96,15 @@ class RecoveryServiceServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def ListCopiedMail(self, request, context):
+        """Streams the accounts and the messages that one shard has in a kept copy, after all entries of
+        its log. Errors: DATA_LOSS if any part of that shard's state or log cannot be read. Nodes before
+        0.9.0 return UNIMPLEMENTED.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def DropCopies(self, request, context):
         """Removes copies that were kept when a quorum was forced. Repeating the call has no effect.
         """
@@ -115,6 +129,11 @@ def add_RecoveryServiceServicer_to_server(servicer, server):
                     servicer.ReadWitnessLog,
                     request_deserializer=mailraft_dot_internal_dot_v1_dot_recovery__service__pb2.ReadWitnessLogRequest.FromString,
                     response_serializer=mailraft_dot_internal_dot_v1_dot_recovery__service__pb2.ReadWitnessLogResponse.SerializeToString,
+            ),
+            'ListCopiedMail': grpc.unary_stream_rpc_method_handler(
+                    servicer.ListCopiedMail,
+                    request_deserializer=mailraft_dot_internal_dot_v1_dot_recovery__service__pb2.ListCopiedMailRequest.FromString,
+                    response_serializer=mailraft_dot_internal_dot_v1_dot_recovery__service__pb2.ListCopiedMailResponse.SerializeToString,
             ),
             'DropCopies': grpc.unary_unary_rpc_method_handler(
                     servicer.DropCopies,
@@ -203,6 +222,33 @@ class RecoveryService:
             '/mailraft.internal.v1.RecoveryService/ReadWitnessLog',
             mailraft_dot_internal_dot_v1_dot_recovery__service__pb2.ReadWitnessLogRequest.SerializeToString,
             mailraft_dot_internal_dot_v1_dot_recovery__service__pb2.ReadWitnessLogResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ListCopiedMail(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_stream(
+            request,
+            target,
+            '/mailraft.internal.v1.RecoveryService/ListCopiedMail',
+            mailraft_dot_internal_dot_v1_dot_recovery__service__pb2.ListCopiedMailRequest.SerializeToString,
+            mailraft_dot_internal_dot_v1_dot_recovery__service__pb2.ListCopiedMailResponse.FromString,
             options,
             channel_credentials,
             insecure,

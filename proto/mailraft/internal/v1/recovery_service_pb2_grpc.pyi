@@ -53,6 +53,11 @@ class RecoveryServiceStub:
     """Streams a part of a witness's log to the node that executes Force. Errors: REPLICA_NOT_FOUND;
     JOB_CONFLICT if the log has changed since the survey; DATA_LOSS if it cannot be read.
     """
+    ListCopiedMail: _grpc.UnaryStreamMultiCallable[_recovery_service_pb2.ListCopiedMailRequest, _recovery_service_pb2.ListCopiedMailResponse]
+    """Streams the accounts and the messages that one shard has in a kept copy, after all entries of
+    its log. Errors: DATA_LOSS if any part of that shard's state or log cannot be read. Nodes before
+    0.9.0 return UNIMPLEMENTED.
+    """
     DropCopies: _grpc.UnaryUnaryMultiCallable[_recovery_service_pb2.DropCopiesRequest, _recovery_service_pb2.DropCopiesResponse]
     """Removes copies that were kept when a quorum was forced. Repeating the call has no effect."""
 
@@ -78,6 +83,11 @@ class RecoveryServiceAsyncStub(RecoveryServiceStub):
     ReadWitnessLog: _aio.UnaryStreamMultiCallable[_recovery_service_pb2.ReadWitnessLogRequest, _recovery_service_pb2.ReadWitnessLogResponse]  # type: ignore[assignment]
     """Streams a part of a witness's log to the node that executes Force. Errors: REPLICA_NOT_FOUND;
     JOB_CONFLICT if the log has changed since the survey; DATA_LOSS if it cannot be read.
+    """
+    ListCopiedMail: _aio.UnaryStreamMultiCallable[_recovery_service_pb2.ListCopiedMailRequest, _recovery_service_pb2.ListCopiedMailResponse]  # type: ignore[assignment]
+    """Streams the accounts and the messages that one shard has in a kept copy, after all entries of
+    its log. Errors: DATA_LOSS if any part of that shard's state or log cannot be read. Nodes before
+    0.9.0 return UNIMPLEMENTED.
     """
     DropCopies: _aio.UnaryUnaryMultiCallable[_recovery_service_pb2.DropCopiesRequest, _recovery_service_pb2.DropCopiesResponse]  # type: ignore[assignment]
     """Removes copies that were kept when a quorum was forced. Repeating the call has no effect."""
@@ -119,6 +129,17 @@ class RecoveryServiceServicer(metaclass=_abc_1.ABCMeta):
     ) -> _typing.Union[_abc.Iterator[_recovery_service_pb2.ReadWitnessLogResponse], _abc.AsyncIterator[_recovery_service_pb2.ReadWitnessLogResponse]]:
         """Streams a part of a witness's log to the node that executes Force. Errors: REPLICA_NOT_FOUND;
         JOB_CONFLICT if the log has changed since the survey; DATA_LOSS if it cannot be read.
+        """
+
+    @_abc_1.abstractmethod
+    def ListCopiedMail(
+        self,
+        request: _recovery_service_pb2.ListCopiedMailRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_abc.Iterator[_recovery_service_pb2.ListCopiedMailResponse], _abc.AsyncIterator[_recovery_service_pb2.ListCopiedMailResponse]]:
+        """Streams the accounts and the messages that one shard has in a kept copy, after all entries of
+        its log. Errors: DATA_LOSS if any part of that shard's state or log cannot be read. Nodes before
+        0.9.0 return UNIMPLEMENTED.
         """
 
     @_abc_1.abstractmethod

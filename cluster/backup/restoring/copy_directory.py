@@ -1,0 +1,179 @@
+"""Opens the shards in a kept copy, or in the data directory of a node, and changes no file."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator
+from contextlib import ExitStack, closing, contextmanager
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from mailraft.cluster.backup.restoring.shard_state import ShardState
+from mailraft.cluster.errors import ClusterError, ExitCode
+from mailraft.common import file_status
+from mailraft.node.common.interfaces import META_GROUP, LogCorruptError, View, is_witness
+from mailraft.node.consensus.forcing import history_number
+from mailraft.node.engine import keys
+from mailraft.node.engine.errors import EngineError, LostWritesError, StoreLockedError
+from mailraft.node.engine.files import quarantine
+from mailraft.node.engine.files.data_directory import DatabaseLock
+from mailraft.node.engine.files.extent import ReplicaExtent
+from mailraft.node.engine.files.kept_store import KeptStore, link_database
+from mailraft.node.engine.files.watermark import FileWatermark
+from mailraft.node.engine.store import WATERMARK_FILE
+from mailraft.node.repair.replayed_replica import ReplayedReplica
+
+READ_ERRORS = (EngineError, LogCorruptError, OSError)
+
+
+class CopyDirectoryError(ClusterError):
+    """A directory has no store from which this cluster can be restored."""
+
+    exit_code = ExitCode.USAGE
+    reason = "BAD_COPY"
+
+
+class CopiedShard(ShardState):
+    """A shard in a kept copy, after all entries of its log."""
+
+    def __init__(self, replica: ReplayedReplica, group: int) -> None:
+        super().__init__(group)
+        self._replica = replica
+        self.damage = replica.damage
+
+    @property
+    def view(self) -> View:
+        return self._replica
+
+    @property
+    def history(self) -> int:
+        return history_number(self._replica.extent.last_index)
+
+    @property
+    def may_lack_bodies(self) -> bool:
+        return True
+
+    def body(self, index: int, ordinal: int) -> bytes | None:
+        return self._replica.read_body(index, ordinal)
+
+    def describe_missing_body(self, index: int, ordinal: int) -> str:
+        if self._replica.get(keys.cold_body(index, ordinal)) is not None:
+            return f"body {index}-{ordinal} is not in this copy, because it was in cold storage"
+        return f"body {index}-{ordinal} is damaged in this copy"
+
+
+@dataclass(frozen=True, slots=True)
+class StoredReplica:
+    """One replica of a mail shard in one of the stores of a directory."""
+
+    database: Path
+    store: KeptStore
+    group: int
+    extent: ReplicaExtent
+
+    @property
+    def history(self) -> int:
+        return history_number(self.extent.last_index)
+
+    @property
+    def is_witness(self) -> bool:
+        return is_witness(self.extent.replica)
+
+    @contextmanager
+    def open(self) -> Iterator[CopiedShard]:
+        """Apply the rest of the log for the duration of the block. Raises any of READ_ERRORS."""
+        with closing(ReplayedReplica(self.store, self.group)) as replica:
+            yield CopiedShard(replica, self.group)
+
+
+@dataclass(slots=True)
+class CopyDirectory:
+    """The replicas in a directory, with the most advanced ones first."""
+
+    replicas: list[StoredReplica] = field(default_factory=list)
+    notes: list[str] = field(default_factory=list)
+    problems: list[str] = field(default_factory=list)  # These name what could not be read.
+
+
+@contextmanager
+def open_copy_directory(
+    directory: Path, cluster_id: str, scratch_directory: Path | None = None
+) -> Iterator[CopyDirectory]:
+    """Open all stores in a kept copy or a data directory for the duration of the block.
+
+    The store of a running node is left out, and a stopped node cannot start during the block.
+    Raises CopyDirectoryError.
+    """
+    result = CopyDirectory()
+    databases = _list_databases(directory)
+    with ExitStack() as stack:
+        for database in databases:
+            try:
+                stack.callback(DatabaseLock(database, is_shared=True).release)
+                links = stack.enter_context(link_database(database, scratch_directory))
+                store = stack.enter_context(closing(KeptStore(links)))
+                _add_store(result, database, store, cluster_id)
+            except StoreLockedError:
+                if len(databases) == 1:
+                    raise CopyDirectoryError(
+                        f"{database} belongs to a running node", "stop that node first"
+                    ) from None
+                result.notes.append(f"{database} was not read, because its node is running")
+            except READ_ERRORS as error:
+                result.problems.append(f"{database} cannot be read: {error}")
+        result.replicas = _choose_replicas(result.replicas)
+        yield result
+
+
+def _list_databases(directory: Path) -> list[Path]:
+    if file_status.is_directory(directory) and not os.access(directory, os.R_OK | os.X_OK):
+        raise CopyDirectoryError(
+            f"{directory} is not readable by this user", "run the command as root"
+        )
+    databases: list[Path] = []
+    if file_status.is_directory(directory):
+        candidates = (directory / name for name in quarantine.DATABASES)
+        databases += filter(file_status.is_directory, candidates)
+        databases += (each.database for each in quarantine.list_retained(directory))
+    if not databases:
+        raise CopyDirectoryError(
+            f"{directory} is neither a kept copy nor the data directory of a node",
+            "specify the data_dir of an old node, or a directory in its subdirectory kept",
+        )
+    return databases
+
+
+def _add_store(result: CopyDirectory, database: Path, store: KeptStore, cluster_id: str) -> None:
+    identity = store.read_identity()
+    if identity is None:
+        raise LostWritesError("it does not record to which cluster it belongs")
+    if identity.cluster_id != cluster_id:
+        raise CopyDirectoryError(
+            f"{database} belongs to the cluster {identity.cluster_id}, not to {cluster_id}",
+            "check the directory and --server",
+        )
+    for group in store.groups():
+        if group == META_GROUP:
+            continue
+        try:
+            extent = store.measure_extent(group)
+        except READ_ERRORS as error:
+            result.problems.append(f"shard {group} in {database} cannot be read: {error}")
+        else:
+            result.replicas.append(StoredReplica(database, store, group, extent))
+    # RocksDB silently drops everything after a corrupt record of its write-ahead log.
+    with closing(FileWatermark(database.with_name(WATERMARK_FILE))) as watermark:
+        if store.sequence < (watermark.sequence or 0):
+            result.problems.append(f"{database} has lost the end of its write-ahead log")
+
+
+def _choose_replicas(replicas: list[StoredReplica]) -> list[StoredReplica]:
+    """Return the most advanced replica of each shard in each history, which has all its mail."""
+
+    def rank(replica: StoredReplica) -> tuple[int, int, int]:
+        return replica.history, replica.extent.last_term, replica.extent.last_index
+
+    best: dict[tuple[int, int, bool], StoredReplica] = {}
+    for each in sorted(replicas, key=rank, reverse=True):
+        best.setdefault((each.group, each.history, each.is_witness), each)
+    return list(best.values())

@@ -1,0 +1,75 @@
+"""Applies the deduplication by request ID to the deliveries that a forced recovery has lost.
+
+An MTA that got no reply from the old site repeats the delivery at the new one, before or after the
+restore. The bytes do not always reveal that, because the trace fields depend on the recipients.
+"""
+
+from __future__ import annotations
+
+import sqlite3
+from collections.abc import Iterator, Mapping
+from contextlib import suppress
+from typing import Final
+
+from mailraft.client import AsyncClient
+from mailraft.internal.v1 import command_pb2, record_pb2
+from mailraft.node.common.interfaces import View
+from mailraft.node.engine import keys
+from mailraft.wire import errors
+
+_REQUEST_ID_BYTES: Final = 16
+# Gateways begin every message with this field.
+GATEWAY_PREFIX: Final = b"Return-Path: <"
+
+
+class DeliveryIndex:
+    """The request IDs that have stored messages in a shard, in a temporary SQLite database."""
+
+    def __init__(self) -> None:
+        self._database = sqlite3.connect("")
+        self._database.execute(
+            "CREATE TABLE requests (account TEXT, message INT, request BLOB, "
+            "PRIMARY KEY (account, message)) WITHOUT ROWID"
+        )
+
+    def close(self) -> None:
+        self._database.close()
+
+    def load(self, view: View, modseqs: Mapping[str, int]) -> None:
+        """Add the messages of some accounts that were stored after a MODSEQ. Raises EngineError."""
+        rows = _scan_requests(view, modseqs)
+        self._database.executemany("INSERT OR REPLACE INTO requests VALUES (?, ?, ?)", rows)
+
+    def find_request_id(self, account_id: str, message: int) -> bytes:
+        """Return the ID of the request that has stored a message, or b"" if it is unknown."""
+        query = "SELECT request FROM requests WHERE account = ? AND message = ?"
+        row = self._database.execute(query, (account_id, message)).fetchone()
+        return b"" if row is None else bytes(row[0])
+
+
+def _scan_requests(view: View, modseqs: Mapping[str, int]) -> Iterator[tuple[str, int, bytes]]:
+    start = keys.request_bucket(0)
+    name_offset = len(start) + _REQUEST_ID_BYTES
+    for key, value in view.scan(start, keys.SHARD_CLOCK):
+        account_id = key[name_offset:].decode(errors="replace")
+        if account_id not in modseqs:
+            continue
+        record = record_pb2.RequestRecord.FromString(value)
+        delivered = command_pb2.RecipientReply.FromString(record.recipient_reply).message
+        appended = command_pb2.Reply.FromString(record.reply).append.messages
+        for each in (delivered, *appended):
+            if each.modseq > modseqs[account_id]:
+                yield account_id, each.message, key[len(start) : name_offset]
+
+
+async def is_repeated(client: AsyncClient, account_id: str, request_id: bytes) -> bool:
+    """Return whether the cluster has executed a request too."""
+    with suppress(errors.RequestIdTooOldError):
+        return await client.wait_committed(account_id, request_id)
+    return False
+
+
+async def reserve_request_id(client: AsyncClient, account_id: str, request_id: bytes) -> None:
+    """Make gateways treat a later retry of a restored delivery as a duplicate."""
+    with suppress(errors.RequestIdReusedError, errors.RequestIdTooOldError):
+        await client.write_documents(account_id, [], request_id=request_id)

@@ -1,0 +1,222 @@
+"""Restores what a forced recovery has lost from a kept copy, or from the disk of an old node."""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Callable, Collection, Iterator
+from contextlib import closing
+from itertools import islice
+from pathlib import Path
+
+from mailraft.cluster.backup.restoring.account import (
+    AccountSnapshot,
+    iter_account_ids,
+    read_account,
+)
+from mailraft.cluster.backup.restoring.account_restore import AccountRestore
+from mailraft.cluster.backup.restoring.account_writer import RestoreTarget
+from mailraft.cluster.backup.restoring.comparison import (
+    OldAccount,
+    compare_account,
+    find_account,
+    find_renamed_account,
+)
+from mailraft.cluster.backup.restoring.copy_directory import (
+    READ_ERRORS,
+    CopiedShard,
+    CopyDirectoryError,
+    StoredReplica,
+    open_copy_directory,
+)
+from mailraft.cluster.backup.restoring.deliveries import DeliveryIndex
+from mailraft.cluster.backup.restoring.lost_account import (
+    ACCOUNT_ERRORS,
+    LostAccountRestore,
+    describe_old_account,
+    find_successor,
+)
+from mailraft.cluster.backup.restoring.recovery import (
+    RecoveryRestoreResult,
+    collect_recovered_slots,
+)
+from mailraft.cluster.backup.restoring.restore import count_recoveries
+from mailraft.cluster.backup.shard_map import count_recoveries_of
+from mailraft.cluster.backup.time_format import format_time
+from mailraft.node.mailstore.queries.documents import scan_names
+from mailraft.node.mailstore.recovery_points import ACCOUNTS_PER_READ_MAX
+from mailraft.wire import reserved_attributes
+from mailraft.wire.documents import FORMER_NAMES
+
+
+async def restore_from_copy(
+    directory: Path,
+    target: RestoreTarget,
+    account_ids: Collection[str] | None = None,
+    *,
+    into: str = "",
+    requeue: bool = False,
+    dry_run: bool = False,
+    scratch_directory: Path | None = None,
+    on_progress: Callable[[int], None] = lambda _: None,
+) -> RecoveryRestoreResult:
+    """Restore the lost changes that a directory has, by default to all accounts.
+
+    With `into`, the lost mail of one account goes to that account. Whatever cannot be read or
+    restored is listed in the result, and does not hold up the rest. Raises CopyDirectoryError,
+    ClusterError if no shard had a forced recovery, or MailraftError.
+    """
+    recovered_slots = collect_recovered_slots(target)
+    restore = AccountRestore(
+        None,
+        target.map.cluster_id,
+        target,
+        before_recovery=True,
+        requeue=requeue,
+        accept_partial=True,
+        dry_run=dry_run,
+        on_progress=on_progress,
+    )
+    run = _CopyRestore(restore, account_ids, into)
+    histories = count_recoveries(target, target.map.cluster_id)
+    with open_copy_directory(directory, target.map.cluster_id, scratch_directory) as opened:
+        run.result.notes += opened.notes
+        run.result.failed += opened.problems
+        # A shard that only the old site has split off is not in the map.
+        newest = max(histories.values())
+        replicas = [e for e in opened.replicas if e.history < histories.get(e.group, newest)]
+        if not replicas and not opened.problems:
+            message = f"{directory} has no replica from before a forced recovery"
+            raise CopyDirectoryError("; ".join([message, *opened.notes]), "try another old node")
+        for replica in replicas:
+            await run.restore_replica(replica)
+    run.report_gaps(recovered_slots)
+    return run.result
+
+
+class _CopyRestore:
+    """One run of `restore_from_copy`."""
+
+    def __init__(
+        self, restore: AccountRestore, account_ids: Collection[str] | None, into: str
+    ) -> None:
+        self._restore = restore
+        self._target = restore.target
+        self._account_ids = account_ids
+        self._into = into
+        self._unseen = set(account_ids or ())
+        self._slots: set[int] = set()  # The replicas that were read have owned these slots.
+        self.result = RecoveryRestoreResult()
+
+    async def restore_replica(self, replica: StoredReplica) -> None:
+        label = f"shard {replica.group} in {replica.database}"
+        if replica.is_witness:
+            self.result.failed.append(
+                f"{label} is a witness, whose log cannot be read without the accounts; restore "
+                "from a full replica"
+            )
+            return
+        try:
+            with replica.open() as shard:
+                if shard.damage:
+                    self.result.failed.append(f"{label} lacks its newest changes: {shard.damage}")
+                await self._restore_shard(shard)
+                self._slots |= shard.collect_slots()
+                newest = format_time(shard.clock_ms)
+                self.result.notes.append(f"read {label}, whose newest change is from {newest}")
+        except READ_ERRORS as error:
+            self.result.failed.append(f"{label} cannot be read completely: {error}")
+
+    def report_gaps(self, recovered_slots: dict[int, set[int]]) -> None:
+        """Name the accounts and the shards for which the directory had no replica."""
+        for name in sorted(self._unseen):
+            if count_recoveries_of(self._target.map, name):
+                self.result.failed.append(f"{name}: the account was not found in this directory")
+            else:
+                note = f"{name} was skipped, because its shard had no forced recovery"
+                self.result.notes.append(note)
+        if self._account_ids is None:
+            for group, slots in recovered_slots.items():
+                if not slots <= self._slots:
+                    self.result.notes.append(f"shard {group} must be restored from another node")
+
+    async def _restore_shard(self, shard: CopiedShard) -> None:
+        changed = await self._find_changed(shard)
+        if not changed:
+            return
+        with closing(DeliveryIndex()) as requests:
+            try:
+                requests.load(shard.view, {each.account_id: each.point.modseq for each in changed})
+            except READ_ERRORS as error:
+                self.result.notes.append(
+                    f"the request IDs of shard {shard.group} cannot be read, so a delivery that "
+                    f"was retried may be stored twice: {error}"
+                )
+            for old in changed:
+                try:
+                    await self._restore_account(shard, old, requests)
+                except (*ACCOUNT_ERRORS, *READ_ERRORS) as error:
+                    self.result.failed.append(f"{old.account_id}: {error}")
+
+    async def _find_changed(self, shard: CopiedShard) -> list[OldAccount]:
+        """Return the selected accounts, except those that are known to have lost nothing."""
+        changed = []
+        names = self._iter_names(shard)
+        while batch := list(islice(names, ACCOUNTS_PER_READ_MAX)):
+            points = await self._target.nodes.fetch_recovery_points(batch)
+            for snapshot in filter(None, (read_account(shard, each) for each in batch)):
+                self._unseen.discard(snapshot.account_id)
+                old = describe_old_account(snapshot, points[snapshot.account_id])
+                if snapshot.record.modseq > old.point.modseq:
+                    changed.append(old)
+        return changed
+
+    def _iter_names(self, shard: CopiedShard) -> Iterator[str]:
+        names = iter_account_ids(shard) if self._account_ids is None else set(self._account_ids)
+        for name in names:
+            if shard.history < count_recoveries_of(self._target.map, name):
+                yield name
+
+    async def _restore_account(
+        self, shard: CopiedShard, old: OldAccount, requests: DeliveryIndex
+    ) -> None:
+        snapshot = read_account(shard, old.account_id)
+        assert snapshot is not None, "the account was just listed"
+        if self._into:
+            live = await find_account(self._target.client, self._into)
+        else:
+            live, reason = await find_successor(self._target.client, snapshot, old)
+            if live is None and not reason and _was_renamed(snapshot):
+                # The cluster still has the account under its former name.
+                reason = "the recovery has lost the rename that gave it this name"
+            if reason:
+                await self._report_skipped(snapshot, old, reason)
+                return
+        restore = LostAccountRestore(self._restore, snapshot, old, requests)
+        self.result.accounts.append(await restore.write(self._into or old.account_id, live))
+
+    async def _report_skipped(
+        self, snapshot: AccountSnapshot, old: OldAccount, reason: str
+    ) -> None:
+        """Name an account that has no successor. It is a failure only if mail is missing."""
+        client = self._target.client
+        name = old.account_id
+        # An operator may have restored the mail with --into.
+        other = await find_renamed_account(client, name) or await find_account(client, name)
+        messages = snapshot.iter_messages()
+        comparison = await compare_account(client, self._target.nodes, old, messages, other)
+        if not comparison.missing:
+            self.result.notes.append(f"{name} was skipped, because {reason}; no mail is missing")
+            return
+        is_renamed = other is not None and other.account_id != name
+        into = shlex.quote(other.account_id) if other is not None and is_renamed else "ACCOUNT"
+        self.result.failed.append(
+            f"{name}: {len(comparison.missing)} messages were not restored, because {reason}; to "
+            f"restore them, name it alone and add --into {into}"
+        )
+
+
+def _was_renamed(snapshot: AccountSnapshot) -> bool:
+    """Return whether a rename has created an account, or was about to."""
+    if any(each.key == reserved_attributes.RENAME_COPY for each in snapshot.record.attributes):
+        return True
+    return any(scan_names(snapshot.shard.view, snapshot.account_id, 0, FORMER_NAMES.prefix))

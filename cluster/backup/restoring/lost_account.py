@@ -1,0 +1,177 @@
+"""Restores what a forced recovery has lost of one account, from a backup or from a kept copy."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import Final
+
+from mailraft.accounts.copy.target import CopySupersededError
+from mailraft.client import AsyncClient, Consistency
+from mailraft.cluster.backup.format.envelope import DamagedBackupError
+from mailraft.cluster.backup.restoring import deliveries
+from mailraft.cluster.backup.restoring.account import AccountSnapshot
+from mailraft.cluster.backup.restoring.account_restore import AccountRestore
+from mailraft.cluster.backup.restoring.account_writer import AccountRestoreResult
+from mailraft.cluster.backup.restoring.comparison import (
+    AccountComparison,
+    OldAccount,
+    compare_account,
+    find_account,
+    select_point,
+)
+from mailraft.cluster.backup.restoring.lost_source import LostMailSource
+from mailraft.cluster.backup.restoring.renamed import NameIsAliasError
+from mailraft.internal.v1.record_pb2 import RecoveryPointRecord
+from mailraft.node.mailstore.queries import logins, queries
+from mailraft.v1.account_pb2 import Account
+from mailraft.wire import errors, feature_levels, reserved_attributes
+
+# An account is compared again this often if another restore writes to it at the same time.
+ATTEMPTS_MAX: Final = 10
+# These errors concern one account, and do not hold up the others.
+ACCOUNT_ERRORS: Final = (
+    CopySupersededError,
+    DamagedBackupError,
+    NameIsAliasError,
+    errors.AccountExistsError,
+    errors.AccountNotFoundError,
+    errors.LimitReachedError,
+    errors.OverQuotaError,
+)
+_RACES: Final = (CopySupersededError, errors.EtagMismatchError, errors.AccountExistsError)
+
+
+def describe_old_account(
+    snapshot: AccountSnapshot, points: Sequence[RecoveryPointRecord]
+) -> OldAccount:
+    """Return the identity of an account in a snapshot, with the recovery point that applies."""
+    record = snapshot.record
+    attributes = {each.key: each.value for each in record.attributes}
+    return OldAccount(
+        snapshot.account_id,
+        record.created_ms,
+        attributes.get(reserved_attributes.CREATION, ""),
+        select_point(points, snapshot.shard.history, record.created_ms),
+    )
+
+
+async def find_successor(
+    client: AsyncClient, snapshot: AccountSnapshot, old: OldAccount
+) -> tuple[Account | None, str]:
+    """Return the live account that may receive the lost mail, or None if it has to be created.
+
+    The text says why a restore could undo a deletion or give mail to another person, if it could.
+    """
+    try:
+        live = await client.get_account(old.account_id, consistency=Consistency.LINEARIZABLE)
+    except errors.AccountNotFoundError as error:
+        # Without a later deletion, the recovery has lost the creation of the account.
+        # After a wrong date, a later deletion can have an earlier time, so any unknown one counts.
+        deleted_ms = int(error.metadata.get("deleted_time_ms", "0"))
+        known_ms = queries.deletion_time_ms(snapshot.shard.view, old.account_id)
+        is_deleted = deleted_ms >= old.created_ms or deleted_ms not in (0, known_ms)
+        return None, "it has been deleted or renamed since" if is_deleted else ""
+    if old.is_continued_by(live):
+        return live, ""
+    return None, "it has been created again"
+
+
+@dataclass(frozen=True, slots=True)
+class LostAccountRestore:
+    """The restore of one old account. `requests` is None if its request IDs are not known."""
+
+    restore: AccountRestore
+    snapshot: AccountSnapshot
+    old: OldAccount
+    requests: deliveries.DeliveryIndex | None = None
+
+    async def write(self, name: str, live: Account | None) -> AccountRestoreResult:
+        """Restore into the account `live`, or else into a new account with the given name.
+
+        Raises CopySupersededError or the errors of `restore_account`.
+        """
+        for _ in range(ATTEMPTS_MAX):
+            try:
+                return await self._attempt(name, live)
+            except _RACES:
+                if live is None:
+                    live = await find_account(self.restore.target.client, name)
+                    if live is not None and not self.old.is_continued_by(live):
+                        raise
+        raise CopySupersededError(name)
+
+    async def _attempt(self, name: str, live: Account | None) -> AccountRestoreResult:
+        target = self.restore.target
+        messages = self.snapshot.iter_messages()
+        comparison = await compare_account(target.client, target.nodes, self.old, messages, live)
+        client = target.client
+        current = None
+        if live is not None:
+            client = client.for_incarnation(name, live.incarnation)
+            await self._omit_repeated(client, name, comparison)
+            if self.old.is_same(live):
+                current = await client.list_mailboxes(name, consistency=Consistency.LINEARIZABLE)
+        source = LostMailSource(self.snapshot, self.old, comparison, client, name, current)
+        has_ledger = target.map.feature_level >= feature_levels.DOCUMENTS
+        result, live = await self.restore.write_source(
+            source, name, live, journal=source if has_ledger else None, creation=self.old.origin
+        )
+        result.deleted += comparison.deleted
+        result.notes += source.notes
+        result.notes += self._list_limits(result, is_same=current is not None)
+        if live is not None and has_ledger and not self.restore.dry_run:
+            client = target.client.for_incarnation(name, live.incarnation)
+            await comparison.ledger.record(client, name, source.list_settled_keys())
+            await self._reserve_request_ids(client, name, comparison, source)
+        return result
+
+    def _find_request_id(self, name: str, number: int) -> bytes:
+        # A request ID belongs to the name under which it was used.
+        if self.requests is None or name != self.old.account_id:
+            return b""
+        return self.requests.find_request_id(name, number)
+
+    async def _omit_repeated(
+        self, client: AsyncClient, name: str, comparison: AccountComparison
+    ) -> None:
+        for number in sorted(comparison.missing):
+            request_id = self._find_request_id(name, number)
+            if request_id and await deliveries.is_repeated(client, name, request_id):
+                comparison.missing.remove(number)
+
+    async def _reserve_request_ids(
+        self, client: AsyncClient, name: str, comparison: AccountComparison, source: LostMailSource
+    ) -> None:
+        # A retry is the only chance for a message whose body is damaged.
+        unfinished = {self._find_request_id(name, each) for each in source.damaged}
+        for number in comparison.lost:
+            request_id = self._find_request_id(name, number)
+            if request_id and request_id not in unfinished and self._is_from_gateway(number):
+                await deliveries.reserve_request_id(client, name, request_id)
+
+    def _is_from_gateway(self, number: int) -> bool:
+        """Return False for the message of an application, whose retry would get an error."""
+        with suppress(DamagedBackupError):
+            raw = self.snapshot.read_raw(self.snapshot.read_message(number))
+            return raw.startswith(deliveries.GATEWAY_PREFIX)
+        return False
+
+    def _list_limits(self, result: AccountRestoreResult, *, is_same: bool) -> list[str]:
+        """Return notes on what the restore of an account that has survived cannot do."""
+        if not is_same:
+            return []
+        point = self.old.point
+        if not point.history:
+            note = (
+                "the recovery has not recorded which messages survived it, so some that were "
+                "deleted since and can no longer be undeleted may return"
+            )
+            return [note] if result.appended else []
+        passwords = logins.list_passwords(self.snapshot.shard.view, self.old.account_id)
+        return [
+            f"the password {name!r} was set in the lost changes, and is not restored"
+            for name, record in passwords
+            if record.modseq > point.modseq
+        ]

@@ -1,0 +1,172 @@
+"""Presents as the source of a copy only what a forced recovery has lost of an account."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
+
+from mailraft.accounts.copy.mailboxes import format_restored_name
+from mailraft.accounts.copy.source import DamagedMessageError, SourceScan, fetch_live_body
+from mailraft.client import AsyncClient, DocumentChange
+from mailraft.client.calls import INBOX_ID
+from mailraft.cluster.backup.restoring.account import AccountSnapshot
+from mailraft.cluster.backup.restoring.comparison import AccountComparison, OldAccount
+from mailraft.cluster.backup.restoring.snapshot_source import BackupSnapshotSource
+from mailraft.internal.v1 import record_pb2
+from mailraft.v1.mailbox_pb2 import Mailbox
+from mailraft.v1.message_pb2 import Message
+from mailraft.wire import documents, errors, tokens
+
+
+class LostMailSource(BackupSnapshotSource):
+    """An old account without the messages, mailboxes and documents that were deleted since.
+
+    The messages that still exist are included, because their flags may have been lost. The source
+    is also the AppendJournal of its restore. `current` has the mailboxes of the account `name`, if
+    that is the same incarnation, and is otherwise None.
+    """
+
+    def __init__(
+        self,
+        snapshot: AccountSnapshot,
+        old: OldAccount,
+        comparison: AccountComparison,
+        client: AsyncClient,
+        name: str,
+        current: Sequence[Mailbox] | None,
+    ) -> None:
+        super().__init__(snapshot)
+        self._old = old
+        self._comparison = comparison
+        self._client = client
+        self._name = name
+        self.notes: list[str] = []
+        self.damaged: set[int] = set()  # These are the numbers of the messages that were skipped.
+        self._select_mailboxes(current)
+
+    def iter_messages(self) -> Iterator[tuple[Message, record_pb2.MessageRecord]]:
+        comparison = self._comparison
+        for message, record in super().iter_messages():
+            if record.message in comparison.missing or record.message in comparison.present:
+                yield message, record
+
+    def describe(self) -> SourceScan:
+        return replace(super().describe(), documents=self._select_documents())
+
+    def describe_damage(self, record: record_pb2.MessageRecord) -> str:
+        has_live_body = record.sha256 in self._comparison.live_numbers
+        return "" if has_live_body else super().describe_damage(record)
+
+    async def read_body(self, message: Message) -> bytes | None:
+        number = tokens.parse_message_id(message.id)
+        comparison = self._comparison
+        # The user has deleted the message or its copy while the restore was running.
+        if number not in comparison.missing or comparison.lost[number] in comparison.ledger:
+            return None
+        try:
+            return await super().read_body(message)
+        except DamagedMessageError:
+            # The duplicate of a cold message has no local body, but the cluster has the original.
+            raw = await self._fetch_identical(self.read_record(message))
+            if raw is None:
+                self.damaged.add(number)
+                raise
+            return raw
+
+    def list_settled_keys(self) -> list[bytes]:
+        """Return the keys of everything that no later restore must write, after a complete pass."""
+        old = self._old
+        keys = [key for number, key in self._comparison.lost.items() if number not in self.damaged]
+        # A replica that is behind still has the messages that the old site has expunged.
+        expunged = (each for each in self.snapshot.iter_expunged() if not old.has_survived(each))
+        keys += map(old.derive_expunge_key, expunged)
+        created = (each for each in self.mailboxes if each.created_modseq > old.point.modseq)
+        keys += (self._derive_mailbox_key(each) for each in created if each.id != INBOX_ID)
+        keys += map(self._derive_document_key, self._select_documents())
+        return keys
+
+    # ---- AppendJournal
+
+    def build_changes(self, original_ids: Sequence[str]) -> list[DocumentChange]:
+        return [self._comparison.ledger.build_change(self._get_keys(original_ids))]
+
+    def add(self, pairs: Sequence[tuple[str, str]]) -> None:
+        self._comparison.ledger.confirm(self._get_keys([original for original, _ in pairs]))
+
+    async def flush(self) -> None:
+        """Do nothing, because every key has been written with its message."""
+
+    def _get_keys(self, original_ids: Sequence[str]) -> list[bytes]:
+        return [self._comparison.lost[tokens.parse_message_id(each)] for each in original_ids]
+
+    # ---- Selection
+
+    def _select_mailboxes(self, current: Sequence[Mailbox] | None) -> None:
+        existing = {(each.id, each.uid_validity) for each in current or ()}
+        by_id = {each.id: each for each in self.mailboxes}
+        wanted = {INBOX_ID}
+        for number in self._comparison.missing:
+            memberships = self.snapshot.read_message(number).memberships
+            wanted.update(tokens.format_mailbox_id(each.mailbox) for each in memberships)
+        deleted = set()
+        for each in self.mailboxes:
+            has_survived = each.created_modseq <= self._old.point.modseq
+            is_settled = has_survived or self._derive_mailbox_key(each) in self._comparison.ledger
+            if (each.id, each.uid_validity) in existing or not is_settled:
+                wanted.add(each.id)
+            elif has_survived and current is not None and each.id != INBOX_ID:
+                deleted.add(each.id)
+        self.selected = {}
+        for mailbox_id in wanted:
+            mailbox = by_id.get(mailbox_id)
+            while mailbox is not None:
+                self.selected[mailbox.id] = mailbox
+                mailbox = by_id.get(mailbox.parent_id)
+        self.mailboxes = [each for each in self.mailboxes if each.id in self.selected]
+        for each in self.mailboxes:
+            if each.id in deleted and each.parent_id not in deleted:
+                self._replace_deleted(each)
+
+    def _replace_deleted(self, mailbox: Mailbox) -> None:
+        """Choose another name, because a newer mailbox of this name may be shared with others."""
+        name = format_restored_name(mailbox.name)
+        self.notes.append(
+            f"{mailbox.name!r} has been deleted since, so its lost mail is in {name!r}"
+        )
+        mailbox.name = name
+        mailbox.ClearField("role")
+
+    def _select_documents(self) -> list[str]:
+        names = []
+        for name, record in self._documents.items():
+            if name.startswith(documents.QUEUE.prefix):
+                is_lost = self._is_queued_since_recovery_point(name)
+            else:
+                is_changed = record.modseq > self._old.point.modseq
+                is_lost = (
+                    is_changed and self._derive_document_key(name) not in self._comparison.ledger
+                )
+            if is_lost:
+                names.append(name)
+        return names
+
+    def _is_queued_since_recovery_point(self, name: str) -> bool:
+        """Return whether a document of the queue belongs to a mail that the cluster never had."""
+        # Each attempt changes the entry, but not the first chunk of its message.
+        record = self._documents.get(f"{name}/0") or self._documents[name]
+        return record.modseq > self._old.point.modseq
+
+    def _derive_mailbox_key(self, mailbox: Mailbox) -> bytes:
+        return self._old.derive_key("mailbox", mailbox.id, mailbox.uid_validity)
+
+    def _derive_document_key(self, name: str) -> bytes:
+        return self._old.derive_key("document", name, self._documents[name].modseq)
+
+    async def _fetch_identical(self, record: record_pb2.MessageRecord) -> bytes | None:
+        number = self._comparison.live_numbers.get(record.sha256)
+        if number is None:
+            return None
+        try:
+            return await fetch_live_body(self._client, self._name, tokens.format_message_id(number))
+        except (errors.DataLossError, errors.ColdStorageUnavailableError):
+            return None
