@@ -377,6 +377,7 @@ def _print_next_steps(plan: RecoveryPlan, lost_bodies: int, *, repair_packs: boo
             "copies, and names the messages that must be restored from a backup"
         )
     if plan.unreachable:
+        steps.append("if the lost nodes may return, follow docs/runbooks/site-lost.md instead")
         steps.append("if fewer than three nodes are left, add some: mailraft node add ...")
         steps += [f"mailraft node remove {plan.name(n)} --force" for n in plan.unreachable]
     steps.append("mailraft rebalance start, once there are enough nodes")
