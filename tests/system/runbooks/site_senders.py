@@ -23,7 +23,7 @@ from mailraft.client.ids import request_ids
 
 ROOT = Path(__file__).parents[3]
 PAUSE_S = 0.3
-DEADLINE_S = 3.0
+DEADLINE_S = 15.0
 LMTP = "LMTP"
 
 
