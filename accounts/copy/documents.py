@@ -11,7 +11,7 @@ from mailraft.accounts.copy.policy import CopyPolicy, CopyResult
 from mailraft.accounts.copy.source import CopySource, SourceScan
 from mailraft.accounts.copy.target import CopyTarget
 from mailraft.accounts.lessons import LESSONS_PREFIX
-from mailraft.accounts.queue.entries import now_ms
+from mailraft.accounts.queue.entries import QueueEntry, holds_only_copy, list_recipients, now_ms
 from mailraft.accounts.scripts.store import ACTIVE_DOCUMENT, SCRIPTS_PREFIX
 from mailraft.accounts.submissions.history import raise_floor
 from mailraft.accounts.submissions.records import RECORDS_PREFIX
@@ -24,6 +24,7 @@ from mailraft.wire.limits import PAGE_SIZE_MAX
 
 # For this long, an account remembers what a restore has done, so that a repetition skips it.
 MARKER_LIFETIME_MS = 30 * 86_400_000
+UNSENT_MAILS_LISTED_MAX = 100
 _NAMES_PER_READ = 32  # A document has up to 1 MiB.
 _LESSON_KINDS = (documents.LESSONS, documents.LESSON_QUEUE)
 
@@ -225,6 +226,7 @@ class DocumentWriter:
         unsent = 0
         scheduled = 0
         foreign = 0
+        withheld = []
         for name in sorted(filter(documents.is_queued_mail, names)):
             marker = self._build_marker(name)
             if name in existing or marker.name in existing:
@@ -243,11 +245,16 @@ class DocumentWriter:
             if self._policy.requeue:
                 if dry_run or await self._requeue(name, names, changes, send_at_ms):
                     self._result.requeued += 1
-            elif send_at_ms > now_ms():
+                continue
+            withheld.append(name)
+            if send_at_ms > now_ms():
                 scheduled += 1
             else:
                 unsent += 1
         self._report_queue(unsent, scheduled, foreign)
+        if self._policy.follows_recovery:
+            for name in withheld[:UNSENT_MAILS_LISTED_MAX]:
+                self._result.add_note(_describe_unsent(name, await self._read(name)))
 
     def _report_queue(self, unsent: int, scheduled: int, foreign: int) -> None:
         if foreign:
@@ -288,6 +295,19 @@ class DocumentWriter:
         digest = hashlib.sha256(f"{self._source.identity}\n{subject}".encode()).hexdigest()
         name = documents.RESTORE_MARKERS.prefix + digest[:32]
         return PutDocument(name, expire_time_ms=now_ms() + MARKER_LIFETIME_MS, if_absent=True)
+
+
+def _describe_unsent(name: str, content: bytes) -> str:
+    try:
+        entry = QueueEntry.decode(content)
+    except ValueError:
+        return f"not sent: {name}, which is malformed"
+    text = f"not sent: {name}"
+    if recipients := list_recipients(entry):
+        text += f" to {', '.join(recipients)}"
+    if holds_only_copy(entry):
+        text += ", which is the only copy of a redirected message"
+    return text
 
 
 def _is_about_submissions(name: str) -> bool:

@@ -34,6 +34,11 @@ class CopyPolicy:
         return self.operation is Operation.RENAME
 
     @property
+    def follows_recovery(self) -> bool:
+        """Whether the source is the state of the account before a forced recovery."""
+        return self.stay_deleted and self.keep_later_changes
+
+    @property
     def recreates_account(self) -> bool:
         """Whether a lost account returns as a whole, and so with the ages of its mailboxes."""
         return self.operation is Operation.RESTORE and not (self.same_account or self.is_partial)

@@ -15,6 +15,7 @@ from mailraft.accounts.queue.entries import (
     get_send_time_ms,
     holds_only_copy,
     is_claimed,
+    list_recipients,
     list_shards,
     now_ms,
 )
@@ -63,9 +64,7 @@ class ListedEntry:
     @property
     def recipients(self) -> list[str]:
         """The envelope recipients of an outgoing message."""
-        attributes = self.entry.attributes if self.entry else {}
-        text = attributes.get("recipients", attributes.get("recipient", ""))
-        return [each for each in text.split("\n") if each]
+        return list_recipients(self.entry) if self.entry else []
 
     @property
     def holds_only_copy(self) -> bool:

@@ -135,6 +135,12 @@ def holds_only_copy(entry: QueueEntry) -> bool:
     return "return_path" in entry.attributes
 
 
+def list_recipients(entry: QueueEntry) -> list[str]:
+    """Return the envelope recipients of an outgoing message."""
+    text = entry.attributes.get("recipients", entry.attributes.get("recipient", ""))
+    return [each for each in text.split("\n") if each]
+
+
 def get_send_time_ms(entry: QueueEntry) -> int:
     """Return the time for which a submission is scheduled, or 0 for any other entry."""
     return _get_time_ms(entry, "send_at_ms")

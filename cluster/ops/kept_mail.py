@@ -37,7 +37,7 @@ NAMES_SHOWN_MAX: Final = 5
 class KeptMail:
     """What one kept copy has that the cluster lacks."""
 
-    newest_change_ms: int = 0
+    newest_change_time_ms: int = 0
     missing: dict[str, int] = field(default_factory=dict)  # The number of messages by account.
     queued: int = 0  # Outgoing mails that were queued in the lost changes, and still waited.
     unchecked: list[str] = field(default_factory=list)  # The parts that could not be compared.
@@ -66,8 +66,8 @@ class KeptMail:
             parts.append("has no messages that the cluster lacks")
         if self.queued:
             parts.append(f"it has {self.queued} queued outgoing mails, which only --requeue sends")
-        if self.newest_change_ms:
-            parts.append(f"its newest change is from {format_time(self.newest_change_ms)}")
+        if self.newest_change_time_ms:
+            parts.append(f"its newest change is from {format_time(self.newest_change_time_ms)}")
         return "; ".join(parts)
 
 
@@ -94,7 +94,7 @@ class KeptMailChecker:
             missing.update(found.missing)
             result.queued += found.queued
             result.unchecked += [f"shard {replica.group}: {each}" for each in found.unchecked]
-            result.newest_change_ms = max(result.newest_change_ms, replica.clock_ms)
+            result.newest_change_time_ms = max(result.newest_change_time_ms, replica.clock_ms)
         result.missing = dict(missing)
         return result
 

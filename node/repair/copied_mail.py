@@ -51,6 +51,7 @@ def _iter_accounts(view: View) -> Iterator[pb.CopiedAccount]:
                 message=message.message,
                 sha256=message.sha256,
                 created_modseq=message.created_modseq,
+                modseq=message.modseq,
                 internal_time_ms=message.internal_time_ms,
             )
             if len(part.messages) == MESSAGES_PER_RESPONSE_MAX:

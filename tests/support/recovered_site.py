@@ -11,17 +11,30 @@ import asyncio
 import hashlib
 import json
 import shutil
-from contextlib import closing
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, closing
 from functools import partial
 from pathlib import Path
 
+from prometheus_client import CollectorRegistry
+
 from cli_runner import run_line
 from mailraft.client import paths
+from mailraft.cluster.backup.node_client import BackupNodeClient
+from mailraft.cluster.backup.restoring.account_writer import RestoreTarget
 from mailraft.cluster.control.meta.machine import MetaStateMachine
+from mailraft.cluster.control.topology.maps import ClusterMaps
 from mailraft.node.common.interfaces import AppendEntries
+from mailraft.node.common.metrics import NodeMetrics
+from mailraft.node.consensus.host import RaftHost
+from mailraft.node.consensus.settings import RaftSettings
 from mailraft.node.engine.files import quarantine
 from mailraft.node.engine.store import NodeStore
+from mailraft.node.runtime.hosting import ReplicaManager
+from mailraft.node.runtime.loop import Runtime
 from mailraft.node.server import NodeServer
+from mailraft.v1.mailbox_pb2 import Retention
+from mailraft.wire.credentials import Insecure
 from site_builder import InProcessSite
 from waiting import wait_until
 
@@ -69,32 +82,40 @@ class RecoveredSite(InProcessSite):
         self.distant = await self.save()
         return self.distant
 
-    async def recover(self) -> None:
-        """Return to the state at the cut, and force all shards."""
-        await self.rewind()
-        node = self.running[1]
-        forced = {}
+    async def recover(self, tail: Path | None = None) -> None:
+        """Return to the state at the cut, and force all shards.
 
-        def force() -> None:
+        The log of the first shard continues with the entries in `tail`, which are not committed.
+        """
+        if tail is not None:
+            self.extend_log(self.distant, tail)
+        await self._replace_data()
+        # A running node would be its own majority, and would commit the tail.
+        with self.open_store(self.data_dir(1)) as store:
+            runtime = Runtime(
+                store, RaftHost(1, seed=1), RaftSettings(), NodeMetrics(CollectorRegistry())
+            )
+            hosting = ReplicaManager(ClusterMaps(self.map, 1), runtime, meta=MetaStateMachine())
+            hosting.start()
             for shard in self.map.shards:
-                forced[shard.id] = node._hosting.force(shard.id)
-
-        await node._runtime.run_between_steps(force)
-        await self.stop()
+                forced = hosting.force(shard.id)
+                shard.configuration_version = forced.version
+                [shard.replicas[0].replica_id] = forced.voters
+            store.flush()
         self.map.epoch += 1
-        for shard in self.map.shards:
-            shard.configuration_version = forced[shard.id].version
-            [shard.replicas[0].replica_id] = forced[shard.id].voters
         await self.start()
 
     async def rewind(self) -> None:
         """Return to the state at the cut, without a recovery."""
+        await self._replace_data()
+        await self.start()
+
+    async def _replace_data(self) -> None:
         await self.stop()
         shutil.rmtree(self.data_dir(1))
         shutil.copytree(self.distant, self.data_dir(1))
         self.map = type(self.map)()
         self.map.CopyFrom(self._distant_map)
-        await self.start()
 
     def open_store(self, directory: Path) -> closing[NodeStore]:
         return closing(NodeStore.open(directory, cluster_id=self.map.cluster_id, node=1))
@@ -112,6 +133,25 @@ class RecoveredSite(InProcessSite):
         with self.open_store(old) as store:
             name = quarantine.add_kept_copy(self.data_dir(1), "for a test", store.copy_to)
         return self.data_dir(1) / name
+
+    @asynccontextmanager
+    async def open_target(self) -> AsyncIterator[RestoreTarget]:
+        """Yield the cluster as the target of a restore."""
+        client = self.connect()
+        async with BackupNodeClient(await client.cluster_map(), Insecure()) as nodes:
+            yield RestoreTarget(client, nodes)
+
+    async def purge(self, account: str, *subjects: str) -> None:
+        """Expunge messages from the INBOX, so that the cluster has no record of them."""
+        client = self.client
+        await client.update_mailbox(account, "INBOX", retention=Retention(undelete_window_ms=0))
+        wanted = set(map(build_message, subjects))
+        listed = [each.id async for each in client.iter_messages(account)]
+        ids = [each for each in listed if await client.fetch_body(account, each) in wanted]
+        assert len(ids) == len(subjects)
+        await client.expunge_messages(account, ids)
+        async with self.open_target() as target:
+            assert not any(each.expunged for each in await target.nodes.fetch_contents(account))
 
     async def deliver(self, account: str, *subjects: str) -> list[str]:
         """Deliver a message for each subject, and return their IDs."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from mailraft.internal.v1 import split_pb2
 from mailraft.node.common.interfaces import WITNESS_BIT, get_node_number
+from mailraft.node.consensus.forcing import FORCED_VERSION, count_forced_recoveries
 from mailraft.node.mailstore.splits import ownership
 from mailraft.node.runtime.loop import now_s
 from mailraft.v1 import cluster_pb2
@@ -64,7 +65,8 @@ class ManualSplit:
             for each in shard.replicas
         ]
         tokens = tokens or await self.wait_for_forks()
-        commit = {"child_version": 1, "child_voters": voters, "fork_tokens": tokens}
+        version = count_forced_recoveries(shard.configuration_version) * FORCED_VERSION + 1
+        commit = {"child_version": version, "child_voters": voters, "fork_tokens": tokens}
         self.record = await self.propose(commit=commit)
 
     def publish(self, numbers=None):
@@ -84,7 +86,9 @@ class ManualSplit:
             split_index=record.split_index,
             split_time_ms=record.split_time_ms,
         )
-        shard = changed.shards.add(id=self.child, configuration_version=1, origin=origin)
+        shard = changed.shards.add(
+            id=self.child, configuration_version=record.child_version, origin=origin
+        )
         for each in record.child_voters:
             role = cluster_pb2.REPLICA_ROLE_VOTER
             shard.replicas.add(

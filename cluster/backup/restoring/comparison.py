@@ -19,7 +19,7 @@ from typing import Final, Protocol
 
 from mailraft.client import AsyncClient, Consistency
 from mailraft.cluster.backup.node_client import BackupNodeClient
-from mailraft.cluster.backup.restoring.ledger import RestoreLedger, derive_key
+from mailraft.cluster.backup.restoring.ledger import LedgerEntry, RestoreLedger, derive_key
 from mailraft.cluster.backup.restoring.renamed import find_new_name
 from mailraft.internal.v1.backup_service_pb2 import MessageContent
 from mailraft.internal.v1.record_pb2 import RecoveryPointRecord
@@ -38,6 +38,8 @@ class OldMessage(Protocol):
     def sha256(self) -> bytes: ...
     @property
     def created_modseq(self) -> int: ...
+    @property
+    def modseq(self) -> int: ...
     @property
     def internal_time_ms(self) -> int: ...
 
@@ -85,17 +87,11 @@ class OldAccount:
         """Return the key in a ledger for something that belongs to this account."""
         return derive_key(self.account_id, self.created_ms, *parts)
 
-    def derive_message_key(self, message: OldMessage) -> bytes:
+    def build_entry(self, message: OldMessage) -> LedgerEntry:
+        """Return the entry in a ledger for the current version of a message."""
         # Replicas whose logs have diverged can give one number to different messages.
-        return self.derive_key("message", message.message, message.sha256.hex())
-
-    def derive_expunge_key(self, message: OldMessage) -> bytes:
-        """Return the key that says that the old site has expunged a message.
-
-        An undeleted message has another key, because it counts as created again.
-        """
-        parts = message.message, message.sha256.hex(), message.created_modseq
-        return self.derive_key("expunged", *parts)
+        key = self.derive_key("message", message.message, message.sha256.hex())
+        return LedgerEntry(key, message.modseq)
 
 
 def select_point(
@@ -113,8 +109,8 @@ class AccountComparison:
     """How the messages of an old account relate to a live account. Messages are given by number."""
 
     ledger: RestoreLedger = field(default_factory=RestoreLedger)
-    # The keys of the messages that did not survive the recovery, whether they are missing or not.
-    lost: dict[int, bytes] = field(default_factory=dict)
+    # The messages that did not survive the recovery, whether they are missing or not.
+    lost: dict[int, LedgerEntry] = field(default_factory=dict)
     missing: set[int] = field(default_factory=set)
     # These exist in the live account, with the same bytes and the same date.
     present: set[int] = field(default_factory=set)
@@ -183,15 +179,22 @@ class _MessageComparer:
         for message in messages:
             if self._assign_by_number(message):
                 continue
-            has_survived = self._old.has_survived(message)
-            if not has_survived:
-                comparison.lost[message.message] = self._old.derive_message_key(message)
-            if has_survived and self._is_same:
-                comparison.deleted += 1
-            elif has_survived or self._is_in_ledger(message):
-                settled.append(message)
-            else:
+            if self._old.has_survived(message):
+                if self._is_same:
+                    comparison.deleted += 1
+                else:
+                    settled.append(message)
+                continue
+            version = self._old.build_entry(message)
+            all_versions = LedgerEntry(version.key)
+            if version not in comparison.ledger:
                 unsettled.append(message)
+                comparison.lost[message.message] = all_versions
+                continue
+            settled.append(message)
+            # Otherwise the old site has expunged it, and may have undeleted it afterwards.
+            if all_versions in comparison.ledger:
+                comparison.lost[message.message] = all_versions
         # Identical messages are counted, and those that need no restore take their copies first.
         rest = self._assign_by_date([*settled, *unsettled])
         unsettled_numbers = {each.message for each in unsettled}
@@ -203,10 +206,6 @@ class _MessageComparer:
                 comparison.missing.add(message.message)
             else:
                 comparison.deleted += 1
-
-    def _is_in_ledger(self, message: OldMessage) -> bool:
-        keys = self._old.derive_message_key(message), self._old.derive_expunge_key(message)
-        return any(each in self._comparison.ledger for each in keys)
 
     def _assign_by_number(self, message: OldMessage) -> bool:
         content = self._unassigned.get(message.message)

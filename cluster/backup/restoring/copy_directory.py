@@ -8,12 +8,14 @@ from contextlib import ExitStack, closing, contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from mailraft.cluster.backup.format.envelope import DamagedBackupError
 from mailraft.cluster.backup.restoring.shard_state import ShardState
 from mailraft.cluster.errors import ClusterError, ExitCode
 from mailraft.common import file_status
+from mailraft.node.cold.access import OpenBucket
+from mailraft.node.cold.ranges import find_pack, read_segments
 from mailraft.node.common.interfaces import META_GROUP, LogCorruptError, View, is_witness
 from mailraft.node.consensus.forcing import history_number
-from mailraft.node.engine import keys
 from mailraft.node.engine.errors import EngineError, LostWritesError, StoreLockedError
 from mailraft.node.engine.files import quarantine
 from mailraft.node.engine.files.data_directory import DatabaseLock
@@ -21,7 +23,15 @@ from mailraft.node.engine.files.extent import ReplicaExtent
 from mailraft.node.engine.files.kept_store import KeptStore, link_database
 from mailraft.node.engine.files.watermark import FileWatermark
 from mailraft.node.engine.store import WATERMARK_FILE
+from mailraft.node.mailstore.cold import rows as cold_rows
 from mailraft.node.repair.replayed_replica import ReplayedReplica
+from mailraft.objects.encryption import (
+    SEGMENT_BYTES,
+    DecryptionError,
+    NewerEncryptionError,
+    UnknownKeyError,
+)
+from mailraft.objects.s3 import BucketError
 
 READ_ERRORS = (EngineError, LogCorruptError, OSError)
 
@@ -34,11 +44,12 @@ class CopyDirectoryError(ClusterError):
 
 
 class CopiedShard(ShardState):
-    """A shard in a kept copy, after all entries of its log."""
+    """A shard in a kept copy, after all entries of its log. `bucket` has its cold bodies."""
 
-    def __init__(self, replica: ReplayedReplica, group: int) -> None:
+    def __init__(self, replica: ReplayedReplica, group: int, bucket: OpenBucket | None) -> None:
         super().__init__(group)
         self._replica = replica
+        self._bucket = bucket
         self.damage = replica.damage
 
     @property
@@ -54,11 +65,27 @@ class CopiedShard(ShardState):
         return True
 
     def body(self, index: int, ordinal: int) -> bytes | None:
-        return self._replica.read_body(index, ordinal)
+        """Return a local or a cold body. Raises DamagedBackupError if a cold one is unreadable."""
+        stored = self._replica.read_body(index, ordinal)
+        if stored is not None:
+            return stored
+        cold = cold_rows.read_body(self._replica, index, ordinal)
+        if cold is None:
+            return None
+        if self._bucket is None:
+            raise DamagedBackupError(
+                f"body {index}-{ordinal} is in cold storage; to read it, add --node-config"
+            )
+        pack = find_pack(self._replica, cold.pack)
+        try:
+            segments = read_segments(
+                self._bucket.bucket, self._bucket.keys, pack, cold.offset_bytes, cold.length_bytes
+            )
+        except (BucketError, DecryptionError, NewerEncryptionError, UnknownKeyError) as error:
+            raise DamagedBackupError(f"the pack {pack.name} cannot be read: {error}") from error
+        return segments[cold.offset_bytes % SEGMENT_BYTES :][: cold.length_bytes]
 
     def describe_missing_body(self, index: int, ordinal: int) -> str:
-        if self._replica.get(keys.cold_body(index, ordinal)) is not None:
-            return f"body {index}-{ordinal} is not in this copy, because it was in cold storage"
         return f"body {index}-{ordinal} is damaged in this copy"
 
 
@@ -80,10 +107,10 @@ class StoredReplica:
         return is_witness(self.extent.replica)
 
     @contextmanager
-    def open(self) -> Iterator[CopiedShard]:
+    def open(self, bucket: OpenBucket | None) -> Iterator[CopiedShard]:
         """Apply the rest of the log for the duration of the block. Raises any of READ_ERRORS."""
         with closing(ReplayedReplica(self.store, self.group)) as replica:
-            yield CopiedShard(replica, self.group)
+            yield CopiedShard(replica, self.group, bucket)
 
 
 @dataclass(slots=True)

@@ -42,6 +42,7 @@ from mailraft.cluster.backup.restoring.recovery import (
 from mailraft.cluster.backup.restoring.restore import count_recoveries
 from mailraft.cluster.backup.shard_map import count_recoveries_of
 from mailraft.cluster.backup.time_format import format_time
+from mailraft.node.cold.access import OpenBucket
 from mailraft.node.mailstore.queries.documents import scan_names
 from mailraft.node.mailstore.recovery_points import ACCOUNTS_PER_READ_MAX
 from mailraft.wire import reserved_attributes
@@ -54,6 +55,7 @@ async def restore_from_copy(
     account_ids: Collection[str] | None = None,
     *,
     into: str = "",
+    bucket: OpenBucket | None = None,
     requeue: bool = False,
     dry_run: bool = False,
     scratch_directory: Path | None = None,
@@ -61,9 +63,10 @@ async def restore_from_copy(
 ) -> RecoveryRestoreResult:
     """Restore the lost changes that a directory has, by default to all accounts.
 
-    With `into`, the lost mail of one account goes to that account. Whatever cannot be read or
-    restored is listed in the result, and does not hold up the rest. Raises CopyDirectoryError,
-    ClusterError if no shard had a forced recovery, or MailraftError.
+    With `into`, the lost mail of one account goes to that account. Cold bodies are read from
+    `bucket`. Whatever cannot be read or restored is listed in the result, and does not hold up the
+    rest. Raises CopyDirectoryError, ClusterError if no shard had a forced recovery, or
+    MailraftError.
     """
     recovered_slots = collect_recovered_slots(target)
     restore = AccountRestore(
@@ -88,7 +91,7 @@ async def restore_from_copy(
             message = f"{directory} has no replica from before a forced recovery"
             raise CopyDirectoryError("; ".join([message, *opened.notes]), "try another old node")
         for replica in replicas:
-            await run.restore_replica(replica)
+            await run.restore_replica(replica, bucket)
     run.report_gaps(recovered_slots)
     return run.result
 
@@ -107,7 +110,7 @@ class _CopyRestore:
         self._slots: set[int] = set()  # The replicas that were read have owned these slots.
         self.result = RecoveryRestoreResult()
 
-    async def restore_replica(self, replica: StoredReplica) -> None:
+    async def restore_replica(self, replica: StoredReplica, bucket: OpenBucket | None) -> None:
         label = f"shard {replica.group} in {replica.database}"
         if replica.is_witness:
             self.result.failed.append(
@@ -116,7 +119,7 @@ class _CopyRestore:
             )
             return
         try:
-            with replica.open() as shard:
+            with replica.open(bucket) as shard:
                 if shard.damage:
                     self.result.failed.append(f"{label} lacks its newest changes: {shard.damage}")
                 await self._restore_shard(shard)

@@ -1,23 +1,33 @@
 """Records in an account what the restores after a forced recovery have already dealt with.
 
 The contents of the account cannot tell, because its user may have deleted a restored message. The
-keys of messages are written atomically with their copies. Each write creates the next numbered
+entries of messages are written atomically with their copies. Each write creates the next numbered
 document, so of two concurrent restores, only one stores a message.
 """
 
 from __future__ import annotations
 
 import hashlib
+import struct
 from collections.abc import Iterable, Sequence
-from typing import Final, Self
+from typing import Final, NamedTuple, Self
 
 from mailraft.accounts.retry import write_once
 from mailraft.client import AsyncClient, Consistency, PutDocument
 from mailraft.wire.documents import RESTORE_MARKERS
 
+ENTRIES_PER_DOCUMENT_MAX: Final = 10_000
 _PREFIX: Final = f"{RESTORE_MARKERS.prefix}lost-"
 _KEY_BYTES: Final = 16
-KEYS_PER_DOCUMENT_MAX: Final = 10_000
+_ENTRY: Final = struct.Struct(f">{_KEY_BYTES}sQ")
+_ALL_VERSIONS: Final = 2**64 - 1
+
+
+class LedgerEntry(NamedTuple):
+    """A message, a mailbox or a document, whose versions up to a MODSEQ need no restore."""
+
+    key: bytes
+    modseq: int = _ALL_VERSIONS
 
 
 def derive_key(*parts: object) -> bytes:
@@ -29,7 +39,7 @@ class RestoreLedger:
     """The ledger of one account. A new instance is that of an account without one."""
 
     def __init__(self) -> None:
-        self._keys: set[bytes] = set()
+        self._modseqs: dict[bytes, int] = {}
         self._next_number = 0
 
     @classmethod
@@ -39,28 +49,30 @@ class RestoreLedger:
         async for document in client.list_documents(
             account_id, _PREFIX, with_content=True, consistency=Consistency.LINEARIZABLE
         ):
-            content = document.content
-            starts = range(0, len(content), _KEY_BYTES)
-            ledger._keys.update(content[start : start + _KEY_BYTES] for start in starts)
+            # A later entry for a key always has the higher MODSEQ.
+            ledger._modseqs.update(_ENTRY.iter_unpack(document.content))
             ledger._next_number = int(document.name.removeprefix(_PREFIX)) + 1
         return ledger
 
-    def __contains__(self, key: bytes) -> bool:
-        return key in self._keys
+    def __contains__(self, entry: LedgerEntry) -> bool:
+        return entry.modseq <= self._modseqs.get(entry.key, -1)
 
-    def build_change(self, keys: Sequence[bytes]) -> PutDocument:
-        """Return the change that adds keys. It fails if another restore has added any meanwhile."""
-        return PutDocument(f"{_PREFIX}{self._next_number:08d}", b"".join(keys), if_absent=True)
+    def build_change(self, entries: Sequence[LedgerEntry]) -> PutDocument:
+        """Return the change that adds entries. It fails if another restore has added any since."""
+        content = b"".join(_ENTRY.pack(*each) for each in entries)
+        return PutDocument(f"{_PREFIX}{self._next_number:08d}", content, if_absent=True)
 
-    def confirm(self, keys: Sequence[bytes]) -> None:
-        """Take note that the change for some keys has been written."""
-        self._keys.update(keys)
+    def confirm(self, entries: Sequence[LedgerEntry]) -> None:
+        """Take note that the change for some entries has been written."""
+        self._modseqs.update(entries)
         self._next_number += 1
 
-    async def record(self, client: AsyncClient, account_id: str, keys: Iterable[bytes]) -> None:
-        """Add those keys that the ledger lacks. Raises EtagMismatchError or MailraftError."""
-        new = [each for each in keys if each not in self._keys]
-        for start in range(0, len(new), KEYS_PER_DOCUMENT_MAX):
-            batch = new[start : start + KEYS_PER_DOCUMENT_MAX]
+    async def record(
+        self, client: AsyncClient, account_id: str, entries: Iterable[LedgerEntry]
+    ) -> None:
+        """Add those entries that the ledger lacks. Raises EtagMismatchError or MailraftError."""
+        new = [each for each in entries if each not in self]
+        for start in range(0, len(new), ENTRIES_PER_DOCUMENT_MAX):
+            batch = new[start : start + ENTRIES_PER_DOCUMENT_MAX]
             await write_once(client.write_documents, account_id, [self.build_change(batch)])
             self.confirm(batch)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 from typing import Final
 
 from mailraft.accounts.copy.target import CopySupersededError
@@ -23,6 +24,7 @@ from mailraft.cluster.backup.restoring.comparison import (
 )
 from mailraft.cluster.backup.restoring.lost_source import LostMailSource
 from mailraft.cluster.backup.restoring.renamed import NameIsAliasError
+from mailraft.common.concurrency import run_concurrently
 from mailraft.internal.v1.record_pb2 import RecoveryPointRecord
 from mailraft.node.mailstore.queries import logins, queries
 from mailraft.v1.account_pb2 import Account
@@ -30,6 +32,8 @@ from mailraft.wire import errors, feature_levels, reserved_attributes
 
 # An account is compared again this often if another restore writes to it at the same time.
 ATTEMPTS_MAX: Final = 10
+# Each request ID takes a round trip through the log, so this many are handled at once.
+CONCURRENT_CALLS: Final = 16
 # These errors concern one account, and do not hold up the others.
 ACCOUNT_ERRORS: Final = (
     CopySupersededError,
@@ -123,7 +127,7 @@ class LostAccountRestore:
         result.notes += self._list_limits(result, is_same=current is not None)
         if live is not None and has_ledger and not self.restore.dry_run:
             client = target.client.for_incarnation(name, live.incarnation)
-            await comparison.ledger.record(client, name, source.list_settled_keys())
+            await comparison.ledger.record(client, name, source.iter_settled())
             await self._reserve_request_ids(client, name, comparison, source)
         return result
 
@@ -136,20 +140,27 @@ class LostAccountRestore:
     async def _omit_repeated(
         self, client: AsyncClient, name: str, comparison: AccountComparison
     ) -> None:
-        for number in sorted(comparison.missing):
+        async def check(number: int) -> None:
             request_id = self._find_request_id(name, number)
             if request_id and await deliveries.is_repeated(client, name, request_id):
                 comparison.missing.remove(number)
+
+        numbers = sorted(comparison.missing)
+        await run_concurrently((partial(check, each) for each in numbers), CONCURRENT_CALLS)
 
     async def _reserve_request_ids(
         self, client: AsyncClient, name: str, comparison: AccountComparison, source: LostMailSource
     ) -> None:
         # A retry is the only chance for a message whose body is damaged.
         unfinished = {self._find_request_id(name, each) for each in source.damaged}
-        for number in comparison.lost:
+
+        async def reserve(number: int) -> None:
             request_id = self._find_request_id(name, number)
             if request_id and request_id not in unfinished and self._is_from_gateway(number):
                 await deliveries.reserve_request_id(client, name, request_id)
+
+        calls = (partial(reserve, each) for each in comparison.lost)
+        await run_concurrently(calls, CONCURRENT_CALLS)
 
     def _is_from_gateway(self, number: int) -> bool:
         """Return False for the message of an application, whose retry would get an error."""

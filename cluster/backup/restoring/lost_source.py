@@ -11,6 +11,7 @@ from mailraft.client import AsyncClient, DocumentChange
 from mailraft.client.calls import INBOX_ID
 from mailraft.cluster.backup.restoring.account import AccountSnapshot
 from mailraft.cluster.backup.restoring.comparison import AccountComparison, OldAccount
+from mailraft.cluster.backup.restoring.ledger import LedgerEntry
 from mailraft.cluster.backup.restoring.snapshot_source import BackupSnapshotSource
 from mailraft.internal.v1 import record_pb2
 from mailraft.v1.mailbox_pb2 import Mailbox
@@ -73,30 +74,33 @@ class LostMailSource(BackupSnapshotSource):
                 raise
             return raw
 
-    def list_settled_keys(self) -> list[bytes]:
-        """Return the keys of everything that no later restore must write, after a complete pass."""
+    def iter_settled(self) -> Iterator[LedgerEntry]:
+        """Yield everything that no later restore must write, after a complete pass."""
         old = self._old
-        keys = [key for number, key in self._comparison.lost.items() if number not in self.damaged]
+        for number, entry in self._comparison.lost.items():
+            if number not in self.damaged:
+                yield entry
         # A replica that is behind still has the messages that the old site has expunged.
-        expunged = (each for each in self.snapshot.iter_expunged() if not old.has_survived(each))
-        keys += map(old.derive_expunge_key, expunged)
-        created = (each for each in self.mailboxes if each.created_modseq > old.point.modseq)
-        keys += (self._derive_mailbox_key(each) for each in created if each.id != INBOX_ID)
-        keys += map(self._derive_document_key, self._select_documents())
-        return keys
+        for message in self.snapshot.iter_expunged():
+            if not old.has_survived(message):
+                yield old.build_entry(message)
+        for mailbox in self.mailboxes:
+            if mailbox.created_modseq > old.point.modseq and mailbox.id != INBOX_ID:
+                yield self._build_mailbox_entry(mailbox)
+        yield from map(self._build_document_entry, self._select_documents())
 
     # ---- AppendJournal
 
     def build_changes(self, original_ids: Sequence[str]) -> list[DocumentChange]:
-        return [self._comparison.ledger.build_change(self._get_keys(original_ids))]
+        return [self._comparison.ledger.build_change(self._get_entries(original_ids))]
 
     def add(self, pairs: Sequence[tuple[str, str]]) -> None:
-        self._comparison.ledger.confirm(self._get_keys([original for original, _ in pairs]))
+        self._comparison.ledger.confirm(self._get_entries([original for original, _ in pairs]))
 
     async def flush(self) -> None:
-        """Do nothing, because every key has been written with its message."""
+        """Do nothing, because every entry has been written with its message."""
 
-    def _get_keys(self, original_ids: Sequence[str]) -> list[bytes]:
+    def _get_entries(self, original_ids: Sequence[str]) -> list[LedgerEntry]:
         return [self._comparison.lost[tokens.parse_message_id(each)] for each in original_ids]
 
     # ---- Selection
@@ -111,7 +115,7 @@ class LostMailSource(BackupSnapshotSource):
         deleted = set()
         for each in self.mailboxes:
             has_survived = each.created_modseq <= self._old.point.modseq
-            is_settled = has_survived or self._derive_mailbox_key(each) in self._comparison.ledger
+            is_settled = has_survived or self._build_mailbox_entry(each) in self._comparison.ledger
             if (each.id, each.uid_validity) in existing or not is_settled:
                 wanted.add(each.id)
             elif has_survived and current is not None and each.id != INBOX_ID:
@@ -144,7 +148,7 @@ class LostMailSource(BackupSnapshotSource):
             else:
                 is_changed = record.modseq > self._old.point.modseq
                 is_lost = (
-                    is_changed and self._derive_document_key(name) not in self._comparison.ledger
+                    is_changed and self._build_document_entry(name) not in self._comparison.ledger
                 )
             if is_lost:
                 names.append(name)
@@ -156,11 +160,11 @@ class LostMailSource(BackupSnapshotSource):
         record = self._documents.get(f"{name}/0") or self._documents[name]
         return record.modseq > self._old.point.modseq
 
-    def _derive_mailbox_key(self, mailbox: Mailbox) -> bytes:
-        return self._old.derive_key("mailbox", mailbox.id, mailbox.uid_validity)
+    def _build_mailbox_entry(self, mailbox: Mailbox) -> LedgerEntry:
+        return LedgerEntry(self._old.derive_key("mailbox", mailbox.id, mailbox.uid_validity))
 
-    def _derive_document_key(self, name: str) -> bytes:
-        return self._old.derive_key("document", name, self._documents[name].modseq)
+    def _build_document_entry(self, name: str) -> LedgerEntry:
+        return LedgerEntry(self._old.derive_key("document", name), self._documents[name].modseq)
 
     async def _fetch_identical(self, record: record_pb2.MessageRecord) -> bytes | None:
         number = self._comparison.live_numbers.get(record.sha256)

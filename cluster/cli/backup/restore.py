@@ -27,7 +27,7 @@ from mailraft.cluster.cli.mail import references
 from mailraft.cluster.cli.output import Output, fail, print_text
 from mailraft.cluster.cli.quantities import parse_time_ms
 from mailraft.cluster.cli.session import CommandSession, DryRunOption, admin_command
-from mailraft.cluster.errors import ExitCode
+from mailraft.cluster.errors import ExitCode, SettingsError
 from mailraft.common.progress import show_progress
 
 if TYPE_CHECKING:
@@ -35,6 +35,7 @@ if TYPE_CHECKING:
     from mailraft.cluster.backup.restoring.preview import MailboxPreview
     from mailraft.cluster.backup.restoring.recovery import RecoveryRestoreResult
     from mailraft.cluster.backup.restoring.restore import RestoreTarget
+    from mailraft.node.cold.access import OpenBucket
     from mailraft.v1 import admin_pb2
 
 app = typer.Typer(
@@ -142,6 +143,16 @@ async def restore_account(
             show_default=False,
         ),
     ] = None,
+    node_config: Annotated[
+        Path | None,
+        typer.Option(
+            "--node-config",
+            metavar="FILE",
+            help="With --from-copy, the settings file of a node, through whose bucket cold bodies "
+            "are read.",
+            show_default=False,
+        ),
+    ] = None,
     requeue: RequeueOption = False,
     accept_partial: AcceptPartialOption = False,
     of: ClusterIdOption = "",
@@ -181,9 +192,9 @@ async def restore_account(
         raise typer.BadParameter("--before-recovery cannot be combined with --at or --backup")
     if mailbox is not None and requeue:
         raise typer.BadParameter("--mailbox and --requeue cannot be combined")
+    _check_source(store, from_copy, node_config, allows_copy=before_recovery and mailbox is None)
     if from_copy is not None:
-        if not before_recovery or mailbox is not None:
-            raise typer.BadParameter("--from-copy needs --before-recovery, and allows no --mailbox")
+        bucket = None if node_config is None else _open_bucket(node_config)
         if into:
             await references.warn_if_new(session, into)
         async with _open_target(session) as target:
@@ -193,6 +204,7 @@ async def restore_account(
                     target,
                     accounts or None,
                     into=into,
+                    bucket=bucket,
                     requeue=requeue,
                     dry_run=dry_run,
                     scratch_directory=scratch,
@@ -200,8 +212,6 @@ async def restore_account(
                 )
         _report_accounts(session, results, _COPY_FAILURE, dry_run=dry_run)
         return
-    if not store:
-        raise typer.BadParameter("specify --store, or --from-copy with --before-recovery")
     start_s = time.monotonic()
     backup_store, cluster_id = await asyncio.to_thread(open_store, store, of, key_file)
     async with _open_target(session) as target:
@@ -352,6 +362,30 @@ async def restore_cluster(
 
 
 app.command("packs")(packs.restore_packs)
+
+
+def _check_source(
+    store: str, from_copy: Path | None, node_config: Path | None, *, allows_copy: bool
+) -> None:
+    # A copy takes precedence, because the store may come from the environment.
+    if from_copy is not None and not allows_copy:
+        raise typer.BadParameter("--from-copy needs --before-recovery, and allows no --mailbox")
+    if from_copy is None and not store:
+        raise typer.BadParameter("specify --store, or --from-copy with --before-recovery")
+    if from_copy is None and node_config is not None:
+        raise typer.BadParameter("--node-config needs --from-copy")
+
+
+def _open_bucket(node_config: Path) -> OpenBucket:
+    """Return the bucket for cold storage that a node's settings name. Raises SettingsError."""
+    from mailraft.cluster.process import compose, settings
+    from mailraft.node.cold.access import ColdAccess, ColdAccessError
+
+    options = compose.build_cold_options(settings.load(settings.NodeSettings, node_config))
+    try:
+        return ColdAccess(options).open()
+    except ColdAccessError as error:
+        raise SettingsError(f"{node_config}: {error}") from error
 
 
 def _format_account(result: AccountRestoreResult) -> str:

@@ -16,6 +16,7 @@ from tests.system.runbooks.messages import (
     assert_stored,
     create_sample_accounts,
     deliver_one_more,
+    list_message_ids,
 )
 
 from mailraft.cluster.backup.time_format import format_time
@@ -143,6 +144,43 @@ async def test_returning_lost_nodes_cannot_rejoin_with_old_replicas(site: Runboo
         assert not {each.replica_id for each in shard.replicas} & before, (
             "an old replica is back in the map"
         )
+
+
+async def test_lost_mail_is_restored_from_old_nodes(site: RunbookSite) -> None:
+    """One old node is still stopped, and the other has returned and keeps a copy."""
+    cluster = site.cluster
+    async with cluster.client(deadline_s=30) as client:
+        kept = await create_sample_accounts(client, accounts=2)
+    await site.mailraft("check", "hash")  # Every replica now has all messages.
+    cluster.kill(1)
+    async with cluster.client(deadline_s=30) as client:
+        for account in kept:
+            await client.deliver(b"Subject: lost\r\n\r\n", to=[account])
+    for node in LOST:
+        cluster.kill(node)
+    cluster.start(1)
+    await site.wait_for_quorum_loss(1)
+    await site.mailraft("unsafe", "recover", typed="give up n2 n3\n")
+    restore = ("restore", "account", "--all", "--before-recovery", "--from-copy")
+    assert "appended=2" in await site.mailraft(*restore, str(cluster.data_folder(2)), "--dry-run")
+    for node in LOST:
+        cluster.start(node)
+    for node in LOST:
+        await site.wait_for_alarm(f"copies-kept/{node}")
+    assert "--from-copy" in await site.mailraft("alarm", "list", expect=1)
+    check = ("unsafe", "drop-copies", "--dry-run")
+    assert "has 2 messages that the cluster lacks" in await site.mailraft(*check)
+    assert "appended=2" in await site.mailraft(*restore, str(cluster.data_folder(3)))
+    cluster.kill(2)
+    assert "appended=0" in await site.mailraft(*restore, str(cluster.data_folder(2)))
+    cluster.start(2)
+    await cluster.wait_ready()
+    output = await site.mailraft(*check)
+    assert "has no messages that the cluster lacks" in output
+    assert "warning" not in output
+    async with cluster.client(deadline_s=30) as client:
+        for account, ids in kept.items():
+            assert len(await list_message_ids(client, account) - ids) == 1
 
 
 async def test_recovery_uses_quarantined_data(site: RunbookSite) -> None:

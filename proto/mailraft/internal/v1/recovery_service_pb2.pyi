@@ -460,10 +460,12 @@ class CopiedMessage(_message.Message):
     SHA256_FIELD_NUMBER: _builtins.int
     CREATED_MODSEQ_FIELD_NUMBER: _builtins.int
     INTERNAL_TIME_MS_FIELD_NUMBER: _builtins.int
+    MODSEQ_FIELD_NUMBER: _builtins.int
     message: _builtins.int
     sha256: _builtins.bytes
     created_modseq: _builtins.int
     internal_time_ms: _builtins.int
+    modseq: _builtins.int
     def __init__(
         self,
         *,
@@ -471,10 +473,11 @@ class CopiedMessage(_message.Message):
         sha256: _builtins.bytes = ...,
         created_modseq: _builtins.int = ...,
         internal_time_ms: _builtins.int = ...,
+        modseq: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["created_modseq", b"created_modseq", "internal_time_ms", b"internal_time_ms", "message", b"message", "sha256", b"sha256"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["created_modseq", b"created_modseq", "internal_time_ms", b"internal_time_ms", "message", b"message", "modseq", b"modseq", "sha256", b"sha256"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
