@@ -129,6 +129,13 @@ class SiteDrill:
         self.returned_s = time.monotonic()
         report(f"duration of the cut: {self.returned_s - self._cut_s:.0f} s")
 
+    async def measure_rebuild(self) -> None:
+        """Wait until the cluster has given the main site new replicas."""
+        await self.wait_for_status(has_all_replicas)
+        report(
+            f"from the link's return to three replicas: {time.monotonic() - self.returned_s:.1f} s"
+        )
+
     async def measure_loss(self) -> None:
         """Find the messages that only the old replicas have. Those must have stopped by now."""
         await asyncio.sleep(1)  # The senders print a record after their pause.
@@ -191,6 +198,11 @@ def keeps_old_copies(status: ClusterStatus) -> bool:
     return alarms >= {f"copies-kept/{node}" for node in MAIN_SITE}
 
 
+def has_all_replicas(status: ClusterStatus) -> bool:
+    """Return whether all shards and the meta group have three healthy voters."""
+    return not any(each.under_replicated for each in status.reply.shards)
+
+
 def get_second_lag_s(status: ClusterStatus) -> float | None:
     """Return the lag of the second site."""
     return summarize_zones(status)[1].lag_s
@@ -211,7 +223,7 @@ async def run_runbook(drill: SiteDrill) -> None:
             await site.execute("mailraft shard split s1 --wait")
             await drill.restore_link()
             await drill.wait_for_status(keeps_old_copies)
-            await drill.measure_loss()
+            await asyncio.gather(drill.measure_loss(), drill.measure_rebuild())
         elif "--from-copy" in step.command:
             restore_s += step.duration_s
         elif step.command.startswith("rm "):
@@ -219,7 +231,7 @@ async def run_runbook(drill: SiteDrill) -> None:
             failback_start_s = time.monotonic()
         elif step.command.endswith("leader_zones=a"):
             await drill.wait_for_status(leads_in_main_site)
-            report(f"failback: {time.monotonic() - failback_start_s:.1f} s")
+            report(f"failback of the leaders: {time.monotonic() - failback_start_s:.1f} s")
 
 
 @in_private_network("cc", "nsenter", "postconf")
