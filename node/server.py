@@ -77,6 +77,7 @@ from mailraft.node.common.interfaces import (
 from mailraft.node.common.leader_zones import list_preferred_nodes
 from mailraft.node.common.limited_accounts import LimitedAccounts
 from mailraft.node.common.metrics import NodeMetrics
+from mailraft.node.common.recovery_point import LastRecoveryPoint
 from mailraft.node.common.throttle import BackgroundBudget, Throttle
 from mailraft.node.consensus.host import RaftHost
 from mailraft.node.consensus.quorum_reads import ReplicaPosition
@@ -787,6 +788,7 @@ class NodeServer:
         last_backup = LastBackupTime(options.data_dir)
         backup_status = BackupStatusFile(options.data_dir)
         options.registry.register(BackupStatusCollector(backup_status.read))
+        recovery_point = LastRecoveryPoint(now_s)
         control = ControlService(
             view,
             runtime,
@@ -806,6 +808,7 @@ class NodeServer:
             backup_status=backup_status,
             limited_accounts=limited_accounts,
             full_lists=full_lists,
+            recovery_point=recovery_point,
         )
         audit = AuditService(self._store, self._scrub, self._repairs, self.budget, self.pack_scrub)
         packs = PackService(
@@ -824,6 +827,7 @@ class NodeServer:
             self._version,
             connect_to_witnesses(view, options.credentials),
             self._repairs.bodies.record_missing,
+            recovery_point=recovery_point,
         )
         inspection = InspectService(
             view, self._hot_spots, options.credentials, options.data_dir, options.account_key
@@ -922,6 +926,11 @@ class NodeServer:
     @property
     def unknown_callers(self) -> UnknownCallers:
         return self._frames.unknown_callers
+
+    def may_have_newer_map(self, peer: int) -> bool:
+        """Return whether a peer has announced a later epoch, or cannot announce any."""
+        announced_epoch = self._frames.map_epochs.get(peer, 0)
+        return announced_epoch > self.cluster.epoch or self._voting.is_silent(peer)
 
     def list_sole_groups(self) -> dict[GroupId, int]:
         return self._hosting.list_sole_groups()

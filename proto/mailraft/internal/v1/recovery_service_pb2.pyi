@@ -142,6 +142,7 @@ class SurveyedReplica(_message.Message):
     DAMAGE_FIELD_NUMBER: _builtins.int
     STORE_BYTES_FIELD_NUMBER: _builtins.int
     BASE_INDEX_FIELD_NUMBER: _builtins.int
+    DATA_AGE_MS_FIELD_NUMBER: _builtins.int
     group: _builtins.int
     replica_id: _builtins.int
     stopped: _builtins.bool
@@ -179,6 +180,10 @@ class SurveyedReplica(_message.Message):
     """For a copy: the disk usage of its entire store."""
     base_index: _builtins.int
     """For a running witness: the index up to which it has discarded its log."""
+    data_age_ms: _builtins.int
+    """For a running voter: its log has every write that was acknowledged longer ago than this. Absent
+    if that is unknown, as after a restart of the node.
+    """
     @_builtins.property
     def configuration(self) -> _raft_pb2.Configuration:
         """The latest configuration in the replica's log, whether or not it is committed."""
@@ -205,12 +210,15 @@ class SurveyedReplica(_message.Message):
         damage: _builtins.str = ...,
         store_bytes: _builtins.int = ...,
         base_index: _builtins.int = ...,
+        data_age_ms: _builtins.int | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["configuration", b"configuration"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_data_age_ms", b"_data_age_ms", "configuration", b"configuration", "data_age_ms", b"data_age_ms"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["amnesic", b"amnesic", "applied_index", b"applied_index", "base_index", b"base_index", "clock_ms", b"clock_ms", "commit_index", b"commit_index", "configuration", b"configuration", "copy", b"copy", "damage", b"damage", "group", b"group", "last_index", b"last_index", "last_term", b"last_term", "leader", b"leader", "leader_heard_ms", b"leader_heard_ms", "refilling", b"refilling", "replica_id", b"replica_id", "set_aside", b"set_aside", "stopped", b"stopped", "store_bytes", b"store_bytes", "term", b"term"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_data_age_ms", b"_data_age_ms", "amnesic", b"amnesic", "applied_index", b"applied_index", "base_index", b"base_index", "clock_ms", b"clock_ms", "commit_index", b"commit_index", "configuration", b"configuration", "copy", b"copy", "damage", b"damage", "data_age_ms", b"data_age_ms", "group", b"group", "last_index", b"last_index", "last_term", b"last_term", "leader", b"leader", "leader_heard_ms", b"leader_heard_ms", "refilling", b"refilling", "replica_id", b"replica_id", "set_aside", b"set_aside", "stopped", b"stopped", "store_bytes", b"store_bytes", "term", b"term"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__data_age_ms: _TypeAlias = _typing.Literal["data_age_ms"]  # noqa: Y015
+    _WhichOneofArgType__data_age_ms: _TypeAlias = _typing.Literal["_data_age_ms", b"_data_age_ms"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__data_age_ms) -> _WhichOneofReturnType__data_age_ms | None: ...
 
 Global___SurveyedReplica: _TypeAlias = SurveyedReplica  # noqa: Y015
 
@@ -367,6 +375,121 @@ class ForceResponse(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___ForceResponse: _TypeAlias = ForceResponse  # noqa: Y015
+
+@_typing.final
+class ListCopiedMailRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    CLUSTER_ID_FIELD_NUMBER: _builtins.int
+    COPY_FIELD_NUMBER: _builtins.int
+    GROUP_FIELD_NUMBER: _builtins.int
+    cluster_id: _builtins.str
+    copy: _builtins.str
+    """The name of the store; see SurveyedReplica.copy."""
+    group: _builtins.int
+    def __init__(
+        self,
+        *,
+        cluster_id: _builtins.str = ...,
+        copy: _builtins.str = ...,
+        group: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "copy", b"copy", "group", b"group"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ListCopiedMailRequest: _TypeAlias = ListCopiedMailRequest  # noqa: Y015
+
+@_typing.final
+class ListCopiedMailResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ACCOUNTS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def accounts(self) -> _containers.RepeatedCompositeFieldContainer[Global___CopiedAccount]:
+        """An account with many messages continues in the next response."""
+
+    def __init__(
+        self,
+        *,
+        accounts: _abc.Iterable[Global___CopiedAccount] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["accounts", b"accounts"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ListCopiedMailResponse: _TypeAlias = ListCopiedMailResponse  # noqa: Y015
+
+@_typing.final
+class CopiedAccount(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ACCOUNT_ID_FIELD_NUMBER: _builtins.int
+    CREATED_MS_FIELD_NUMBER: _builtins.int
+    CREATION_FIELD_NUMBER: _builtins.int
+    MESSAGES_FIELD_NUMBER: _builtins.int
+    QUEUED_MODSEQS_FIELD_NUMBER: _builtins.int
+    account_id: _builtins.str
+    created_ms: _builtins.int
+    creation: _builtins.str
+    """The value of the attribute "mailraft.creation"."""
+    @_builtins.property
+    def messages(self) -> _containers.RepeatedCompositeFieldContainer[Global___CopiedMessage]: ...
+    @_builtins.property
+    def queued_modseqs(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """For each outgoing mail in the account's queue, the MODSEQ at which it was queued."""
+
+    def __init__(
+        self,
+        *,
+        account_id: _builtins.str = ...,
+        created_ms: _builtins.int = ...,
+        creation: _builtins.str = ...,
+        messages: _abc.Iterable[Global___CopiedMessage] | None = ...,
+        queued_modseqs: _abc.Iterable[_builtins.int] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["account_id", b"account_id", "created_ms", b"created_ms", "creation", b"creation", "messages", b"messages", "queued_modseqs", b"queued_modseqs"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___CopiedAccount: _TypeAlias = CopiedAccount  # noqa: Y015
+
+@_typing.final
+class CopiedMessage(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    MESSAGE_FIELD_NUMBER: _builtins.int
+    SHA256_FIELD_NUMBER: _builtins.int
+    CREATED_MODSEQ_FIELD_NUMBER: _builtins.int
+    INTERNAL_TIME_MS_FIELD_NUMBER: _builtins.int
+    MODSEQ_FIELD_NUMBER: _builtins.int
+    message: _builtins.int
+    sha256: _builtins.bytes
+    created_modseq: _builtins.int
+    internal_time_ms: _builtins.int
+    modseq: _builtins.int
+    def __init__(
+        self,
+        *,
+        message: _builtins.int = ...,
+        sha256: _builtins.bytes = ...,
+        created_modseq: _builtins.int = ...,
+        internal_time_ms: _builtins.int = ...,
+        modseq: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["created_modseq", b"created_modseq", "internal_time_ms", b"internal_time_ms", "message", b"message", "modseq", b"modseq", "sha256", b"sha256"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___CopiedMessage: _TypeAlias = CopiedMessage  # noqa: Y015
 
 @_typing.final
 class DropCopiesRequest(_message.Message):
