@@ -5,7 +5,6 @@ from __future__ import annotations
 import shlex
 from collections.abc import Callable, Collection, Iterator
 from contextlib import closing
-from itertools import islice
 from pathlib import Path
 
 from mailraft.cluster.backup.restoring.account import (
@@ -32,7 +31,7 @@ from mailraft.cluster.backup.restoring.deliveries import DeliveryIndex
 from mailraft.cluster.backup.restoring.lost_account import (
     ACCOUNT_ERRORS,
     LostAccountRestore,
-    describe_old_account,
+    find_changed,
     find_successor,
 )
 from mailraft.cluster.backup.restoring.recovery import (
@@ -44,7 +43,6 @@ from mailraft.cluster.backup.shard_map import count_recoveries_of
 from mailraft.cluster.backup.time_format import format_time
 from mailraft.node.cold.access import OpenBucket
 from mailraft.node.mailstore.queries.documents import scan_names
-from mailraft.node.mailstore.recovery_points import ACCOUNTS_PER_READ_MAX
 from mailraft.wire import reserved_attributes
 from mailraft.wire.documents import FORMER_NAMES
 
@@ -143,7 +141,8 @@ class _CopyRestore:
                     self.result.notes.append(f"shard {group} must be restored from another node")
 
     async def _restore_shard(self, shard: CopiedShard) -> None:
-        changed = await self._find_changed(shard)
+        changed = await find_changed(self._target.nodes, shard, self._iter_names(shard))
+        self._unseen = {each for each in self._unseen if not self._has_account(shard, each)}
         if not changed:
             return
         with closing(DeliveryIndex()) as requests:
@@ -160,18 +159,9 @@ class _CopyRestore:
                 except (*ACCOUNT_ERRORS, *READ_ERRORS) as error:
                     self.result.failed.append(f"{old.account_id}: {error}")
 
-    async def _find_changed(self, shard: CopiedShard) -> list[OldAccount]:
-        """Return the selected accounts, except those that are known to have lost nothing."""
-        changed = []
-        names = self._iter_names(shard)
-        while batch := list(islice(names, ACCOUNTS_PER_READ_MAX)):
-            points = await self._target.nodes.fetch_recovery_points(batch)
-            for snapshot in filter(None, (read_account(shard, each) for each in batch)):
-                self._unseen.discard(snapshot.account_id)
-                old = describe_old_account(snapshot, points[snapshot.account_id])
-                if snapshot.record.modseq > old.point.modseq:
-                    changed.append(old)
-        return changed
+    def _has_account(self, shard: CopiedShard, name: str) -> bool:
+        is_old = shard.history < count_recoveries_of(self._target.map, name)
+        return is_old and read_account(shard, name) is not None
 
     def _iter_names(self, shard: CopiedShard) -> Iterator[str]:
         names = iter_account_ids(shard) if self._account_ids is None else set(self._account_ids)

@@ -2,17 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
+from itertools import islice
 from typing import Final
 
 from mailraft.accounts.copy.target import CopySupersededError
 from mailraft.client import AsyncClient, Consistency
 from mailraft.cluster.backup.format.envelope import DamagedBackupError
+from mailraft.cluster.backup.node_client import BackupNodeClient
 from mailraft.cluster.backup.restoring import deliveries
-from mailraft.cluster.backup.restoring.account import AccountSnapshot
+from mailraft.cluster.backup.restoring.account import AccountSnapshot, read_account
 from mailraft.cluster.backup.restoring.account_restore import AccountRestore
 from mailraft.cluster.backup.restoring.account_writer import AccountRestoreResult
 from mailraft.cluster.backup.restoring.comparison import (
@@ -24,9 +26,11 @@ from mailraft.cluster.backup.restoring.comparison import (
 )
 from mailraft.cluster.backup.restoring.lost_source import LostMailSource
 from mailraft.cluster.backup.restoring.renamed import NameIsAliasError
+from mailraft.cluster.backup.restoring.shard_state import ShardState
 from mailraft.common.concurrency import run_concurrently
 from mailraft.internal.v1.record_pb2 import RecoveryPointRecord
 from mailraft.node.mailstore.queries import logins, queries
+from mailraft.node.mailstore.recovery_points import ACCOUNTS_PER_READ_MAX
 from mailraft.v1.account_pb2 import Account
 from mailraft.wire import errors, feature_levels, reserved_attributes
 
@@ -59,6 +63,21 @@ def describe_old_account(
         attributes.get(reserved_attributes.CREATION, ""),
         select_point(points, snapshot.shard.history, record.created_ms),
     )
+
+
+async def find_changed(
+    nodes: BackupNodeClient, shard: ShardState, account_ids: Iterable[str]
+) -> list[OldAccount]:
+    """Return some accounts of a shard, except those that are known to have lost nothing."""
+    changed = []
+    names = iter(account_ids)
+    while batch := list(islice(names, ACCOUNTS_PER_READ_MAX)):
+        points = await nodes.fetch_recovery_points(batch)
+        for snapshot in filter(None, (read_account(shard, each) for each in batch)):
+            old = describe_old_account(snapshot, points[snapshot.account_id])
+            if snapshot.record.modseq > old.point.modseq:
+                changed.append(old)
+    return changed
 
 
 async def find_successor(

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection
+from contextlib import closing
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
@@ -18,10 +19,12 @@ from mailraft.cluster.backup.restoring.account import (
 from mailraft.cluster.backup.restoring.account_restore import AccountRestore
 from mailraft.cluster.backup.restoring.account_writer import AccountRestoreResult, RestoreTarget
 from mailraft.cluster.backup.restoring.base_backups import NotArchivedError
+from mailraft.cluster.backup.restoring.deliveries import DeliveryIndex
 from mailraft.cluster.backup.restoring.lost_account import (
     ACCOUNT_ERRORS,
     LostAccountRestore,
     describe_old_account,
+    find_changed,
     find_successor,
 )
 from mailraft.cluster.backup.restoring.replay import RestoredShard, reconstruct_shard
@@ -92,8 +95,8 @@ async def restore_lost_mail(
             )
             try:
                 async with enter_store(store, reconstruction) as shard:
-                    for name in await call_store(store, select, shard):
-                        await _restore_one(restore, shard, name, result)
+                    names = await call_store(store, select, shard)
+                    await _restore_shard(restore, shard, names, result)
                     remaining.difference_update(shard.collect_slots())
                     result.notes += [each for each in shard.notes if each not in result.notes]
             except (DamagedBackupError, NotStoredError, NotArchivedError) as error:
@@ -127,8 +130,24 @@ def _list_unreadable(
     return list_unreadable(shard, select(shard))
 
 
+async def _restore_shard(
+    restore: AccountRestore, shard: RestoredShard, names: list[str], result: RecoveryRestoreResult
+) -> None:
+    with closing(DeliveryIndex()) as requests:
+        # For a few accounts, it is not worth downloading the request IDs of the whole shard.
+        if shard.partial is None:
+            changed = await find_changed(restore.target.nodes, shard, names)
+            requests.load(shard.view, {each.account_id: each.point.modseq for each in changed})
+        for name in names:
+            await _restore_one(restore, shard, name, requests, result)
+
+
 async def _restore_one(
-    restore: AccountRestore, shard: RestoredShard, name: str, result: RecoveryRestoreResult
+    restore: AccountRestore,
+    shard: RestoredShard,
+    name: str,
+    requests: DeliveryIndex,
+    result: RecoveryRestoreResult,
 ) -> None:
     snapshot = await call_store(restore.store, read_account, shard, name)
     if snapshot is None:
@@ -142,7 +161,8 @@ async def _restore_one(
             f"{name} was skipped, because {reason}; to restore it anyway, name it alone"
         )
         return
+    account_restore = LostAccountRestore(restore, snapshot, old, requests)
     try:
-        result.accounts.append(await LostAccountRestore(restore, snapshot, old).write(name, live))
+        result.accounts.append(await account_restore.write(name, live))
     except ACCOUNT_ERRORS as error:
         result.failed.append(f"{name}: {error}")

@@ -20,12 +20,10 @@ from tests.sim.disasters.timeline import ShardMoment
 
 from mailraft.cluster.backup.restoring.cold_messages import ColdMoveError
 from mailraft.cluster.backup.restoring.replay import RestoredShard
-from mailraft.internal.v1 import command_pb2, record_pb2
+from mailraft.internal.v1 import command_pb2
 from mailraft.node.cold import pack
 from mailraft.node.cold.settings import ColdSettings
 from mailraft.node.common.interfaces import Entry, EntryKind
-from mailraft.node.engine import keys
-from mailraft.node.mailstore.accounts.account_change import account_key_prefix
 from mailraft.node.mailstore.cold import rows
 from mailraft.node.mailstore.cold.rows import Position
 from mailraft.v1 import common_pb2
@@ -141,17 +139,6 @@ class ColdHistory(DisasterHistory):
                 raise
             self.counts.cold["backups that the bucket prevented"] += 1
             self.log("a backup fails, because it cannot read the cold bodies")
-
-    def list_purged(self, account: str) -> set[int]:
-        assert self.cluster.leader is not None
-        prefix = account_key_prefix(account)
-        expunged = self.cluster.leader.replica.view.scan(
-            keys.expunged_record(prefix), keys.expunged_record(prefix, keys.INDEX_END)
-        )
-        hashes = (record_pb2.ExpungedRecord.FromString(row).message.sha256 for _, row in expunged)
-        known = {*map(self.message_factory.get_number, hashes)}
-        known.update(self.timeline.now.accounts[account].messages)
-        return self.timeline.collect_all_messages(account) - known
 
     async def restore_all(self, new: SimulatedCluster, fail_at_call: int) -> bool:
         assert isinstance(new, ColdCluster)

@@ -247,10 +247,6 @@ class DisasterHistory:
         """Return a context that ends a backup quietly if a fault of the bucket prevents it."""
         return nullcontext()
 
-    def list_purged(self, account: str) -> set[int]:
-        """Return the messages that an account once had, and that can no longer be undeleted."""
-        return set()  # No undelete window ends in a history without a bucket.
-
     async def begin(self) -> None:
         """Start the cluster and create the accounts."""
         self.cluster = self.create_cluster(

@@ -19,7 +19,7 @@ from mailraft.accounts.copy.policy import CopyPolicy
 from mailraft.accounts.copy.reconciler import Reconciler
 from mailraft.cluster.backup import create, stream, verify
 from mailraft.cluster.backup.format import archive, manifest
-from mailraft.cluster.backup.restoring import account_restore, archived_log
+from mailraft.cluster.backup.restoring import archived_log, restore
 from mailraft.cluster.control.disk_budget import DiskBudget
 from mailraft.node.consensus import forcing
 from mailraft.node.mailstore import renumber
@@ -152,7 +152,7 @@ def discard_new_data() -> Iterator[None]:
     def keep_nothing(**options: Any) -> CopyPolicy:
         return CopyPolicy(**options | {"keep": False, "stay_deleted": False})
 
-    with mock.patch.object(account_restore, "CopyPolicy", keep_nothing):
+    with mock.patch.object(restore, "CopyPolicy", keep_nothing):
         yield
 
 

@@ -450,8 +450,6 @@ async def restore_lost(history: DisasterHistory, rng: Random) -> bool:
     before = history.timeline.now.accounts[account]
     # Messages that this history once had were deleted by their owner and must not be restored.
     lost = backed_up[account].messages.keys() - history.timeline.collect_all_messages(account)
-    # The shard remembers such a deletion only until the end of the undelete window.
-    lost |= backed_up[account].messages.keys() & history.list_purged(account)
     arrived = await history.restore(account, rng, at_ms=None, before_recovery=True)
     actual = history.timeline.now.accounts[account]
     if before.messages.keys() | arrived.messages.keys() | lost != actual.messages.keys():

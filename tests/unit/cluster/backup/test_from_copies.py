@@ -216,7 +216,8 @@ async def test_both_sites_have_given_one_uid_to_different_messages(site):
     assert (uids[1], uids[2]) == ("old", "distant")
 
 
-async def test_a_delivery_that_the_mta_repeats_is_stored_once(site):
+@pytest.mark.parametrize("has_backup", [False, True])
+async def test_a_delivery_that_the_mta_repeats_is_stored_once(site, tmp_path, has_backup):
     """The retry may come before or after the restore, and may have other trace fields."""
 
     def build_received(subject):
@@ -234,11 +235,15 @@ async def test_a_delivery_that_the_mta_repeats_is_stored_once(site):
     await site.deliver("alice", "same bytes")
     await send("before", "alice", "bob")
     await send("after", "alice")
-    old = await site.save()
+    source = f"--from-copy {await site.save()}"
+    if has_backup:
+        source = f"--store {tmp_path / 'store'}"
+        async with site.open_target() as target:
+            await create(target.nodes, DirectoryStore(tmp_path / "store", create=True))
     await site.recover()
     await site.deliver("alice", "same bytes")
     await send("before", "alice")
-    await site.restore(old)
+    await site.run(f"restore account --all --before-recovery {source}")
     await send("after", "alice")
     assert await site.list_mail("alice") == {"INBOX": ["after", "before", "old", "same bytes"]}
     assert await site.list_mail("bob") == {"INBOX": ["before"]}
