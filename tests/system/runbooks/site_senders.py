@@ -18,11 +18,15 @@ from email.utils import formatdate
 from pathlib import Path
 from random import Random
 
-from mailraft.client import Ack, AsyncClient, MailraftError
+import grpc
+
 from mailraft.client.ids import request_ids
+from mailraft.v1 import delivery_pb2
+from mailraft.v1.message_service_pb2_grpc import MessageServiceStub
+from mailraft.wire.credentials import Credentials, open_channel
 
 ROOT = Path(__file__).parents[3]
-PAUSE_S = 0.3
+PAUSE_S = 0.5
 DEADLINE_S = 15.0
 LMTP = "LMTP"
 
@@ -90,17 +94,19 @@ def _deliver_over_lmtp(address: str, domain: str, record: DeliveryRecord) -> Non
 
 
 async def _deliver_over_grpc(
-    client: AsyncClient, level: str, request_id: bytes, record: DeliveryRecord
+    stub: MessageServiceStub, level: str, request_id: bytes, record: DeliveryRecord
 ) -> None:
+    request = delivery_pb2.DeliverMessagesRequest(write_options={"ack": f"ACK_LEVEL_{level}"})
+    delivery = request.deliveries.add(request_id=request_id)
+    delivery.content.raw = record.text.encode()
+    delivery.recipients.add(account_id=record.account)
     try:
-        receipt = await client.deliver(
-            record.text.encode(), [record.account], ack=Ack[level], request_id=request_id
-        )
-    except MailraftError:
+        response = await stub.DeliverMessages(request, timeout=DEADLINE_S)
+    except grpc.RpcError:
         return  # The outcome is unknown.
-    record.is_acknowledged = True
-    if level != "ACCEPTED":
-        [result] = receipt.recipients
+    [result] = response.results[0].recipients
+    record.is_acknowledged = not result.code
+    if record.is_acknowledged and level != "ACCEPTED":
         record.uid = result.memberships[0].uid
         record.message_id = result.message_id
 
@@ -117,9 +123,10 @@ def _compose_message(subject: str, random: Random) -> str:
 async def _send(name: str, path: DeliveryPath, settings: dict, stopping: asyncio.Future) -> None:
     """Deliver messages one by one, and retry each until it is acknowledged, as Postfix does."""
     random = Random(f"{settings['seed']} {name}")
-    # The client must not route around the node or the router that the path names.
-    client = AsyncClient(path.address, certs=settings["certs"], direct=False, deadline_s=DEADLINE_S)
-    async with client:
+    # Unlike the Python client, a stub cannot route around the server that the path names.
+    credentials = Credentials(Path(settings["certs"]), "admin")
+    async with open_channel(path.address, credentials) as channel:
+        stub = MessageServiceStub(channel)
         while not stopping.done():
             account = random.choice(settings["accounts"])
             record = DeliveryRecord(name, account, _compose_message(name, random))
@@ -129,7 +136,7 @@ async def _send(name: str, path: DeliveryPath, settings: dict, stopping: asyncio
                     domain = settings["domain"]
                     await asyncio.to_thread(_deliver_over_lmtp, path.address, domain, record)
                 else:
-                    await _deliver_over_grpc(client, path.level, request_id, record)
+                    await _deliver_over_grpc(stub, path.level, request_id, record)
                 record.end_s = time.monotonic()
                 await asyncio.wait([stopping], timeout=random.uniform(0, 2 * PAUSE_S))
             print(json.dumps(asdict(record)), flush=True)

@@ -24,7 +24,13 @@ from tests.system.ledger.final_state import FinalState, read_final_state
 from tests.system.ledger.validation import assert_no_violations, check_ledger
 from tests.system.runbooks.bundle_host import STORE
 from tests.system.runbooks.linked_site import MAIN_SITE, LinkedSite, start_linked_site
-from tests.system.runbooks.site_senders import LMTP, DeliveryPath, DeliveryRecord, run_senders
+from tests.system.runbooks.site_senders import (
+    LMTP,
+    PAUSE_S,
+    DeliveryPath,
+    DeliveryRecord,
+    run_senders,
+)
 
 from mailraft.cluster.ops import recovery
 from mailraft.cluster.ops.sites import summarize_zones
@@ -138,7 +144,7 @@ class SiteDrill:
 
     async def measure_loss(self) -> None:
         """Find the messages that only the old replicas have. Those must have stopped by now."""
-        await asyncio.sleep(1)  # The senders print a record after their pause.
+        await asyncio.sleep(3 * PAUSE_S)  # The senders print a record after their pause.
         acknowledged = self._list_acknowledged()
         async with self.site.client() as client:
             self._survivors = await read_final_state(client, ACCOUNTS)
