@@ -108,6 +108,7 @@ def _find_login(cluster, record):
     return login
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(600)
 async def test_each_deletion_is_traced_to_its_cause(tmp_path):
     """The records name the certificate, the user and the login, and survive the account."""
