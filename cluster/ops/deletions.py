@@ -32,7 +32,7 @@ class LogCoverage:
 
 
 @dataclass(slots=True)
-class DeletionReport:
+class DeletionLogReport:
     """The newest records of an account, oldest first. `has_more` tells that older ones exist."""
 
     records: list[dict[str, Any]] = field(default_factory=list)
@@ -49,7 +49,7 @@ async def find_deletions(
     cluster_map: cluster_pb2.ClusterMap,
     credentials: NodeCredentials,
     request: pb.ListDeletionsRequest,
-) -> DeletionReport:
+) -> DeletionLogReport:
     """Ask all nodes at once. Raises MailraftError if they reject the caller or the request."""
     async with NodePool(cluster_map, credentials) as nodes:
 
@@ -65,7 +65,7 @@ async def find_deletions(
         is_rejection = isinstance(error, errors.PermissionDeniedError | errors.InvalidArgumentError)
         if is_rejection and not results.responses:
             raise error
-    report = DeletionReport()
+    report = DeletionLogReport()
     for node in cluster_map.nodes:
         if node.id in results.responses:
             response = results.responses[node.id]

@@ -19,7 +19,7 @@ from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
-from mailraft.common import private_files
+from mailraft.common import file_status, private_files
 from mailraft.common.background import BackgroundTask, OnFailure, run_in_thread
 from mailraft.node.audit import lines
 from mailraft.node.audit.files import FileSeries
@@ -168,7 +168,7 @@ class DeletionLogWriter:
             self._has_crashed = any(map(os.path.exists, self._markers))
         for marker in self._markers:
             private_files.make_directory(marker.parent)
-            if not marker.exists():
+            if not file_status.exists(marker):
                 marker.touch(0o600)
                 private_files.sync_directory(marker.parent)
         disk_bytes = shutil.disk_usage(self._directory).total

@@ -105,7 +105,7 @@ def select_point(
 
 
 @dataclass(slots=True)
-class AccountComparison:
+class LostMailComparison:
     """How the messages of an old account relate to a live account. Messages are given by number."""
 
     ledger: RestoreLedger = field(default_factory=RestoreLedger)
@@ -138,9 +138,9 @@ async def compare_account(
     old: OldAccount,
     messages: Iterable[OldMessage],
     live: Account | None,
-) -> AccountComparison:
+) -> LostMailComparison:
     """Compare the messages of an old account with a live account, or with none."""
-    comparison = AccountComparison()
+    comparison = LostMailComparison()
     contents: Sequence[MessageContent] = ()
     if live is not None:
         # The ledger is read first, so that a concurrent restore makes the next write to it fail.
@@ -160,7 +160,7 @@ class _MessageComparer:
         self,
         old: OldAccount,
         contents: Sequence[MessageContent],
-        comparison: AccountComparison,
+        comparison: LostMailComparison,
         *,
         is_same: bool,
     ) -> None:

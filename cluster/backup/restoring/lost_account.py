@@ -18,7 +18,7 @@ from mailraft.cluster.backup.restoring.account import AccountSnapshot, read_acco
 from mailraft.cluster.backup.restoring.account_restore import AccountRestore
 from mailraft.cluster.backup.restoring.account_writer import AccountRestoreResult
 from mailraft.cluster.backup.restoring.comparison import (
-    AccountComparison,
+    LostMailComparison,
     OldAccount,
     compare_account,
     find_account,
@@ -157,7 +157,7 @@ class LostAccountRestore:
         return self.requests.find_request_id(name, number)
 
     async def _omit_repeated(
-        self, client: AsyncClient, name: str, comparison: AccountComparison
+        self, client: AsyncClient, name: str, comparison: LostMailComparison
     ) -> None:
         async def check(number: int) -> None:
             request_id = self._find_request_id(name, number)
@@ -168,7 +168,7 @@ class LostAccountRestore:
         await run_concurrently((partial(check, each) for each in numbers), CONCURRENT_CALLS)
 
     async def _reserve_request_ids(
-        self, client: AsyncClient, name: str, comparison: AccountComparison, source: LostMailSource
+        self, client: AsyncClient, name: str, comparison: LostMailComparison, source: LostMailSource
     ) -> None:
         # A retry is the only chance for a message whose body is damaged.
         unfinished = {self._find_request_id(name, each) for each in source.damaged}

@@ -10,7 +10,7 @@ from mailraft.accounts.copy.source import DamagedMessageError, SourceScan, fetch
 from mailraft.client import AsyncClient, DocumentChange
 from mailraft.client.calls import INBOX_ID
 from mailraft.cluster.backup.restoring.account import AccountSnapshot
-from mailraft.cluster.backup.restoring.comparison import AccountComparison, OldAccount
+from mailraft.cluster.backup.restoring.comparison import LostMailComparison, OldAccount
 from mailraft.cluster.backup.restoring.ledger import LedgerEntry
 from mailraft.cluster.backup.restoring.snapshot_source import BackupSnapshotSource
 from mailraft.internal.v1 import record_pb2
@@ -31,7 +31,7 @@ class LostMailSource(BackupSnapshotSource):
         self,
         snapshot: AccountSnapshot,
         old: OldAccount,
-        comparison: AccountComparison,
+        comparison: LostMailComparison,
         client: AsyncClient,
         name: str,
         current: Sequence[Mailbox] | None,

@@ -13,7 +13,7 @@ from mailraft.cluster.cli.session import CommandSession, admin_command
 from mailraft.cluster.errors import ExitCode
 
 if TYPE_CHECKING:
-    from mailraft.cluster.ops.deletions import DeletionReport
+    from mailraft.cluster.ops.deletions import DeletionLogReport
 
 LIMIT_MAX = 1_000
 _HEADERS = ("TIME", "ACTION", "MAILBOX", "MESSAGES", "CERTIFICATE", "USER", "SESSION", "DETAILS")
@@ -79,7 +79,7 @@ async def deletions(
     raise typer.Exit(ExitCode.OK if report.is_complete else ExitCode.UNAVAILABLE)
 
 
-def _print_report(session: CommandSession, account: str, report: DeletionReport) -> None:
+def _print_report(session: CommandSession, account: str, report: DeletionLogReport) -> None:
     if report.records:
         session.print_table(_HEADERS, [_format_record(each) for each in report.records])
     if not any(each["account"] for each in report.records):
@@ -89,7 +89,7 @@ def _print_report(session: CommandSession, account: str, report: DeletionReport)
     session.print_table(("NODE", "LOG BEGINS"), rows)
 
 
-def _list_warnings(report: DeletionReport) -> list[str]:
+def _list_warnings(report: DeletionLogReport) -> list[str]:
     warnings = [f"node {log.node}: {problem}" for log in report.logs for problem in log.problems]
     if report.has_more and report.records:
         warnings.append(f"there are older records: add --until {report.records[0]['time']}")
