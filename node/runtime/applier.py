@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import sys
 import time
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
@@ -18,6 +17,7 @@ from functools import partial
 
 from google.protobuf.message import DecodeError
 
+from mailraft.common.switch_interval import switch_interval
 from mailraft.node.common import failpoints
 from mailraft.node.common.interfaces import (
     META_GROUP,
@@ -41,9 +41,6 @@ log = logging.getLogger(__name__)
 
 # An entry that affects more messages is a single large command, and is computed on a worker thread.
 INLINE_MESSAGES_MAX = ENTRY_MESSAGES_MAX
-# The GIL switch interval while the worker thread runs, and at other times. It is shortened because
-# the event loop has many short tasks.
-SWITCH_S, DEFAULT_SWITCH_S = 0.0005, sys.getswitchinterval()
 # Entries that no caller waits for are applied back to back for this long before RPCs can run.
 YIELD_EVERY_S = 0.001
 # On a saturated event loop, the first pause uses up a slice, so a follower would apply fewer
@@ -215,11 +212,8 @@ def _apply_inline(replica: Replica, entry: Entry) -> tuple[ApplyResult, float]:
 
 def _apply_on_thread(machine: StateMachine, view: View, entry: Entry) -> tuple[ApplyResult, float]:
     start_s = time.monotonic()
-    sys.setswitchinterval(SWITCH_S)
-    try:
+    with switch_interval.shorten():
         return machine.apply(view, entry), time.monotonic() - start_s
-    finally:
-        sys.setswitchinterval(DEFAULT_SWITCH_S)
 
 
 class _ThreadView:

@@ -1,9 +1,11 @@
-"""A thread pool whose threads the accounts get in turn."""
+"""A thread pool whose threads the accounts get in turn, and which give way to the event loop."""
 
 from __future__ import annotations
 
 import asyncio
 import os
+import sys
+import threading
 from collections.abc import Callable, Hashable
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
@@ -11,10 +13,14 @@ from functools import partial
 from typing import Any, Final, ParamSpec, TypeVar
 from weakref import WeakKeyDictionary
 
+from mailraft.common.switch_interval import switch_interval
 from mailraft.wire.fairness.account_shares import current_account
 from mailraft.wire.fairness.slots import FairSlots
 
 DEFAULT_THREADS: Final = min(32, (os.cpu_count() or 1) + 4)  # This is asyncio's own default.
+# On a shared core, a thread gets a third as much CPU time as the event loop. With much less, a busy
+# machine would starve it, even while the event loop is waiting for its GIL.
+NICE_INCREMENT: Final = 5
 
 _Arguments = ParamSpec("_Arguments")
 _Result = TypeVar("_Result")
@@ -28,7 +34,7 @@ class FairExecutor(ThreadPoolExecutor):
     """
 
     def __init__(self, threads: int, name: str, *, per_account_max: int | None = None) -> None:
-        super().__init__(threads, name)
+        super().__init__(threads, name, initializer=_lower_priority)
         self._create_slots = partial(FairSlots, threads, per_account_max or threads)
         # A pool can outlive an event loop, which then never releases the slots that it has taken.
         self._slots = WeakKeyDictionary[asyncio.AbstractEventLoop, FairSlots]()
@@ -84,10 +90,21 @@ def install_default_executor() -> None:
     asyncio.get_running_loop().set_default_executor(executor)
 
 
+def _lower_priority() -> None:
+    # Elsewhere, the priority belongs to the whole process. A sandbox may forbid the system call.
+    if sys.platform == "linux":
+        with suppress(OSError):
+            process_nice = os.getpriority(os.PRIO_PROCESS, os.getpid())
+            thread_id = threading.get_native_id()
+            os.setpriority(os.PRIO_PROCESS, thread_id, process_nice + NICE_INCREMENT)
+
+
 def _run(call: Callable[[], Any], result: Future[Any], release: Callable[[], None]) -> None:
     try:
         if result.set_running_or_notify_cancel():
-            result.set_result(call())
+            with switch_interval.shorten():
+                value = call()
+            result.set_result(value)
     except BaseException as error:  # noqa: BLE001  # The caller receives it from the future.
         result.set_exception(error)
         del call, result  # The traceback would otherwise keep them until a garbage collection.

@@ -1,8 +1,11 @@
 """Tests of the thread pool whose threads the accounts get in turn."""
 
 import asyncio
+import os
+import sys
 import threading
 from functools import partial
+from unittest import mock
 
 import pytest
 
@@ -10,7 +13,7 @@ from mailraft.accounts.administration import passwords
 from mailraft.accounts.administration.context import AdminContext
 from mailraft.cluster.process import compose
 from mailraft.wire.fairness.account_shares import current_account
-from mailraft.wire.fairness.executor import DEFAULT_THREADS, FairExecutor
+from mailraft.wire.fairness.executor import DEFAULT_THREADS, NICE_INCREMENT, FairExecutor
 
 TIMEOUT_S = 60
 
@@ -108,3 +111,27 @@ async def test_new_passwords_are_hashed_in_turns(monkeypatch):
     requested.set()
     await changes
     assert order.index("secret of quiet") < 20
+
+
+async def test_a_thread_gives_way_to_the_event_loop():
+    """It has a lower priority, and the switch interval is short until the last function ends."""
+    usual_s = sys.getswitchinterval()
+    released = threading.Event()
+    with FairExecutor(2, "test") as executor:
+        started = threading.Event()
+        blocked = submit(executor, "a", lambda: started.set() or released.wait(TIMEOUT_S))
+        started.wait(TIMEOUT_S)
+        thread_nice = await submit(executor, "b", partial(os.nice, 0))
+        interval_s = sys.getswitchinterval()
+        released.set()
+        await blocked
+    assert thread_nice == min(os.nice(0) + NICE_INCREMENT, 19)
+    assert interval_s < usual_s / 10
+    assert sys.getswitchinterval() == usual_s
+
+
+async def test_a_thread_runs_if_its_priority_cannot_be_lowered(monkeypatch):
+    """The systemd units of earlier releases forbid that system call in gateways."""
+    monkeypatch.setattr(os, "setpriority", mock.Mock(side_effect=PermissionError))
+    with FairExecutor(1, "test") as executor:
+        assert await submit(executor, "a", partial(os.nice, 0)) == os.nice(0)
