@@ -45,12 +45,13 @@ class BatchedAttempt:
         self.plan, endpoint, timeout_s = plan, plan.endpoint, plan.timeout_s
         self.started_s = started_s
         self.epoch = balancer.table.topology.epoch  # The endpoint was chosen with this cluster map.
-        self._queue = queue = queues.get_queue(endpoint, destination, timeout_s, kind)
-        if type(kind) is bytes:  # Deliveries always go to the leader, so their load is not tracked.
-            self.queued = queue.put(item, item.ByteSize(), started_s + timeout_s, units)
+        is_delivery = type(kind) is bytes
+        size_bytes = item.ByteSize() if is_delivery else item.size_bytes
+        self._queue = queues.get_queue(endpoint, destination, timeout_s, kind, size_bytes)
+        self.queued = self._queue.put(item, size_bytes, started_s + timeout_s, units)
+        if is_delivery:  # Deliveries always go to the leader, so their load is not tracked.
             self._loads = None
         else:
-            self.queued = queue.put(item, item.size_bytes, started_s + timeout_s, units)
             self._loads, self._sampled = balancer.loads, bool(hedge_key)
             balancer.loads.start_attempt(endpoint.address)
 

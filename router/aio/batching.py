@@ -41,6 +41,8 @@ BatchKey = int | bytes
 CALLS_IN_FLIGHT_MAX = 2
 BATCH_ITEMS_MAX = limits.DELIVERIES_PER_CALL_MAX
 BATCH_BYTES_MAX = 1024 * 1024
+# Larger deliveries have a queue of their own, so that the others do not wait behind them.
+LARGE_ITEM_BYTES = 128 * 1024
 # A node limits the recipients and the target mailboxes of one DeliverMessages call. One unit stands
 # for one recipient or for TARGETS_PER_UNIT target mailboxes.
 BATCH_UNITS_MAX = limits.RECIPIENTS_PER_CALL_MAX
@@ -367,7 +369,12 @@ class BatchQueues:
         self.counts = BatchCounts()  # These totals include queues that have been dropped.
 
     def get_queue(
-        self, endpoint: Endpoint, destination: Destination, timeout_s: float, batch_key: BatchKey
+        self,
+        endpoint: Endpoint,
+        destination: Destination,
+        timeout_s: float,
+        batch_key: BatchKey,
+        size_bytes: int = 0,
     ) -> BatchQueue[Any, Any]:
         """Return the queue to a node for items with the same batch key and a similar timeout.
 
@@ -378,7 +385,8 @@ class BatchQueues:
             destination.shard if self._nodes.balancer.is_degraded(destination.shard) else None
         )
         timeout_class = classify_timeout(timeout_s) if destination.uses_full_deadline else None
-        key = endpoint.address, batch_key, isolated_shard, timeout_class
+        is_large = size_bytes > LARGE_ITEM_BYTES
+        key = endpoint.address, batch_key, isolated_shard, timeout_class, is_large
         queue = self._queues.get(key)
         if queue is None:
             if len(self._queues) >= QUEUES_KEPT:

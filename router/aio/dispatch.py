@@ -55,6 +55,7 @@ from mailraft.router.core.methods import (
     Route,
     get_batched_method,
     is_small_mutation,
+    is_small_read,
     is_submission,
 )
 from mailraft.router.core.placeholder_map import make_placeholder_map
@@ -418,7 +419,7 @@ class Dispatcher:
         size_bytes = request.ByteSize()
         is_batched = (
             (
-                method.coalesced
+                is_small_read(method, request)
                 or (is_small_mutation(method, request) and not tracing.recorded_traceparent())
             )
             and destination.target is not ReplicaTarget.EXACT

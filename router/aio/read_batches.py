@@ -14,7 +14,7 @@ from mailraft.router.aio.nodes import AsyncClusterView
 from mailraft.router.core import cold_reads, default_reads
 from mailraft.router.core.attempts import Destination, ReplicaTarget
 from mailraft.router.core.call import plan_first_attempt
-from mailraft.router.core.methods import get_batched_method
+from mailraft.router.core.methods import get_batched_method, is_small_read
 from mailraft.v1 import batch_pb2, common_pb2
 from mailraft.wire import errors, tracing
 from mailraft.wire.deadlines import compute_fallback_time_s
@@ -76,7 +76,9 @@ def _plan(
         if field is None:
             return None
         method, original = get_batched_method(field), getattr(item, field)
-        if not (method.coalesced and default_reads.may_fall_back(topology, method, original)):
+        if not is_small_read(method, original):
+            return None
+        if not default_reads.may_fall_back(topology, method, original):
             return None
         shard, serialized = topology.find_shard(original.account_id), original.SerializeToString()
         attempt = attempts[shard] = attempts.get(shard) or _plan_shard(nodes, queues, shard, end_s)

@@ -5,14 +5,14 @@ from __future__ import annotations
 import enum
 from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import cast
+from typing import Any, cast
 
 from google.protobuf import message_factory
 from google.protobuf.message import Message
 
 from mailraft.v1 import batch_pb2, cluster_pb2, common_pb2, delivery_pb2
 from mailraft.v1.options_pb2 import MethodPolicy
-from mailraft.wire import method_policies, submissions
+from mailraft.wire import limits, method_policies, submissions
 
 
 class Route(enum.Enum):
@@ -42,6 +42,9 @@ class Duration(enum.Enum):
 
 # A mutation that names at most this many messages can be batched.
 SMALL_CHANGE_MAX = 16
+# A read that names more messages or threads is sent on its own, so that it delays no batch.
+SMALL_READ_MAX = 32
+_PAGE_READS = frozenset({"BatchGetMessages", "BatchGetThreads", "ListMessages"})
 # These reads are LINEARIZABLE by default, so they must never fall back to a weaker level.
 _STRICT_READS = ("CheckPassword", "GetAlias", "ListAliases", "LookUpName", "WaitCommitted")
 # Gateways make these short calls for logins, Sieve, the queue, bounces and APPEND. Only
@@ -158,9 +161,25 @@ def is_small_mutation(method: ApiMethod, request: Message) -> bool:
     selector = getattr(request, "messages", None)
     if not isinstance(selector, common_pb2.MessageSelector):
         return False
+    return _selects_at_most(selector, SMALL_CHANGE_MAX)
+
+
+def is_small_read(method: ApiMethod, request: Any) -> bool:
+    """Return True if a read needs about one time slice of a node, and can thus be batched."""
+    if method.name not in _PAGE_READS:
+        return method.coalesced
+    if method.name == "BatchGetMessages":
+        return _selects_at_most(request.messages, SMALL_READ_MAX)
+    if method.name == "BatchGetThreads":
+        return len(request.thread_ids) <= SMALL_READ_MAX
+    # A node caches the rows of a listing, but a filter can scan the whole mailbox.
+    return request.page_size <= limits.PAGE_SIZE_DEFAULT and not request.HasField("filter")
+
+
+def _selects_at_most(selector: common_pb2.MessageSelector, count: int) -> bool:
     if selector.HasField("uid_set"):
-        return _is_small_uid_set(selector.uid_set)
-    return selector.HasField("ids") and len(selector.ids.ids) <= SMALL_CHANGE_MAX
+        return _is_small_uid_set(selector.uid_set, count)
+    return selector.HasField("ids") and len(selector.ids.ids) <= count
 
 
 def is_submission(request: Message) -> bool:
@@ -179,13 +198,13 @@ def is_submission(request: Message) -> bool:
     )
 
 
-def _is_small_uid_set(uid_set: common_pb2.UidSet) -> bool:
-    """Return True if a set, which no node has validated yet, has at most SMALL_CHANGE_MAX UIDs."""
+def _is_small_uid_set(uid_set: common_pb2.UidSet, count: int) -> bool:
+    """Return True if a set, which no node has validated yet, has at most `count` UIDs."""
     bounds = uid_set.ranges
-    if len(bounds) > 2 * SMALL_CHANGE_MAX or len(bounds) % 2:
+    if len(bounds) > 2 * count or len(bounds) % 2:
         return False
     sizes = [last - first + 1 for first, last in zip(bounds[::2], bounds[1::2], strict=True)]
-    return all(size > 0 for size in sizes) and sum(sizes) <= SMALL_CHANGE_MAX
+    return all(size > 0 for size in sizes) and sum(sizes) <= count
 
 
 def get_account_id(request: Message) -> str:

@@ -399,6 +399,16 @@ async def test_deliveries_with_different_ack_levels_are_batched_separately() -> 
         assert sorted(cluster.nodes[1].deliveries_per_call) == [4, 4]
 
 
+async def test_small_deliveries_do_not_wait_behind_large_ones() -> None:
+    """They would otherwise be sent only after every large one that was queued before them."""
+    async with fake_cluster(nodes=1, shards=1) as cluster, open_dispatcher(cluster) as dispatcher:
+        deliveries = [make_delivery(f"u{number}") for number in range(8)]
+        for each in deliveries[::2]:
+            each.content.raw = bytes(600_000)
+        await asyncio.gather(*map(dispatcher.deliver, deliveries))
+        assert sorted(cluster.nodes[1].deliveries_per_call) == [1, 1, 1, 1, 4]
+
+
 @pytest.mark.slow
 async def test_an_unmet_ack_level_is_reported_before_each_deadline() -> None:
     """Writes that wait for replicas are batched by timeout, so each gets its result in time."""
