@@ -9,6 +9,8 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import suppress
 from typing import Final
 
+from mailraft.common.pacing import Pacer
+
 READ_BYTES: Final = 64 * 1024
 # Before a connection is closed, further input is discarded for at most this time and this number of
 # reads, so that the last reply reaches the peer.
@@ -48,6 +50,7 @@ class ProtocolStream:
         self._buffer = bytearray()
         self._is_skipping_line = False
         self._unsent = b""
+        self._pacer = Pacer()
 
     async def read_line(self, max_bytes: int) -> bytes:
         """Read one line, and return it without its CRLF or LF.
@@ -142,6 +145,8 @@ class ProtocolStream:
         if not received:
             raise ConnectionClosedError
         self._buffer += received
+        if len(received) == READ_BYTES:  # The next read will probably not have to wait.
+            await self._pacer.checkpoint(is_long=True)
 
     async def write(self, text: bytes) -> None:
         """Send bytes to the peer.

@@ -13,6 +13,7 @@ from mailraft.gateway.jmap.core.call import (
     MethodCall,
     response_too_large,
 )
+from mailraft.gateway.jmap.core.encoding import encode_response
 from mailraft.gateway.jmap.core.errors import MethodError, convert_store_error
 from mailraft.gateway.jmap.core.pointers import ResultReferences
 from mailraft.gateway.jmap.core.request import Invocation, JmapRequest
@@ -37,7 +38,7 @@ class MethodDispatcher:
         """Run all calls, and return the JSON of the response."""
         for invocation in request.calls:
             await self._respond(invocation)
-            await asyncio.sleep(0)  # Some calls do no I/O.
+            await self._context.pacer.checkpoint()  # Some calls do no I/O.
         others: JsonObject = {"sessionState": self._context.user.session_state}
         if request.created_ids is not None:
             others["createdIds"] = self._context.created_ids
@@ -55,10 +56,10 @@ class MethodDispatcher:
             result = await self._call(method, call)
         except MethodError as error:
             self._metrics.jmap_calls.labels(name if method else "unknown", error.kind).inc()
-            self._add(Invocation("error", error.body, call_id))
+            await self._add(Invocation("error", error.body, call_id))
             return
         self._metrics.jmap_calls.labels(name, "ok").inc()
-        self._add(Invocation(name, result, call_id), call.output_bytes)
+        await self._add(Invocation(name, result, call_id), call.output_bytes)
         if call.implicit_email_set is not None:
             implicit = Invocation("Email/set", call.implicit_email_set, call_id)
             await self._respond(implicit, is_implicit=True)
@@ -100,8 +101,8 @@ class MethodDispatcher:
             raise MethodError("accountReadOnly", "the user may only read this account")
         return {"accountId": entry.id, **await method.run(call)}
 
-    def _add(self, response: Invocation, counted_bytes: int = 0) -> None:
-        encoded = encode_json(response)
+    async def _add(self, response: Invocation, counted_bytes: int = 0) -> None:
+        encoded = await encode_response(response, counted_bytes, self._context.pacer)
         self._encoded.append(encoded)
         self._references.responses.append(response)
         self._context.response_bytes += len(encoded)

@@ -11,6 +11,7 @@ from typing import Final
 from aiohttp import web
 from aiohttp.http import HttpProcessingError
 
+from mailraft.common.pacing import Pacer
 from mailraft.gateway.common.spool import Spool
 from mailraft.gateway.jmap.core.errors import HttpProblemError
 from mailraft.gateway.jmap.core.values import encode_json
@@ -23,6 +24,7 @@ RECEIVE_TIMEOUT_S: Final = 3_600.0
 JSON_TYPE: Final = {"Content-Type": "application/json"}
 _COMPRESSED_MIN_BYTES: Final = 1_024
 _INLINE_MAX_BYTES: Final = 64 * 1024  # More is compressed in a thread.
+_LARGE_CHUNK_BYTES: Final = 64 * 1024
 _GZIP_WINDOW_BITS: Final = 16 + zlib.MAX_WBITS
 _ACCEPTED_GZIP: Final = re.compile(r"gzip(?:;q=(?:1[.0]*|0\.0*[1-9][0-9]*))?")
 _BYTE_RANGE: Final = re.compile(r"bytes=([0-9]{0,18})-([0-9]{0,18})", re.IGNORECASE)
@@ -47,6 +49,7 @@ class HttpExchange:
         self.connection = connection
         self.peer = peer
         self.response = web.StreamResponse(headers=_FIELDS)
+        self._pacer = Pacer()
 
     async def receive(self, spool: Spool, max_bytes: int, too_large: HttpProblemError) -> None:
         """Read the body of the request into a spool."""
@@ -65,6 +68,8 @@ class HttpExchange:
                     if len(spool) + len(chunk) > max_bytes:
                         raise too_large
                     await spool.write(chunk)
+                    if len(chunk) >= _LARGE_CHUNK_BYTES:
+                        await self._pacer.checkpoint(is_long=True)
         except TimeoutError:
             raise HttpProblemError(408, "the body has not arrived in time") from None
         except (web.RequestPayloadError, HttpProcessingError):
@@ -82,6 +87,8 @@ class HttpExchange:
         if self.request.method != "HEAD":
             async with asyncio.timeout(STALL_TIMEOUT_S):
                 await self.response.write(data)
+            if len(data) >= _LARGE_CHUNK_BYTES:  # A write yields only if the client is slow.
+                await self._pacer.checkpoint(is_long=True)
 
     async def send_json(self, value: object, fields: Mapping[str, str] = JSON_TYPE) -> None:
         """Send a small value."""

@@ -8,7 +8,7 @@ from contextlib import suppress
 from typing import TypeVar
 
 from mailraft.client import AsyncClient, MessageView, errors
-from mailraft.common.pacing import Pacer, SharedPacer
+from mailraft.common.pacing import Pacer
 from mailraft.gateway.mailboxes.line_ends import CrlfLayout
 from mailraft.gateway.mailboxes.read_ahead import take_turn
 from mailraft.gateway.mailboxes.section_spec import SectionSpec
@@ -143,7 +143,7 @@ class MessageContent:
             stop = min(end, (start // READ_AHEAD_BYTES + 1) * READ_AHEAD_BYTES)
             for chunk in await self._download(start, stop):
                 for offset in range(0, len(chunk), _STEP_BYTES):
-                    await self.checkpoint()
+                    await self.checkpoint(is_long=True)
                     yield chunk[offset : offset + _STEP_BYTES]
             start = stop
 
@@ -257,7 +257,7 @@ async def read_each(
     """
     if add_headers:
         await load_headers(client, account, messages)
-    pacer = SharedPacer()
+    pacer = Pacer()
     contents = [MessageContent(client, account, each, pacer) for each in messages]
     results = await asyncio.gather(*map(read, contents), return_exceptions=True)
     pairs = []

@@ -10,7 +10,6 @@ from typing import Final
 from weakref import WeakKeyDictionary
 
 from mailraft.client import AsyncClient, Page, Session
-from mailraft.common.pacing import SharedPacer
 from mailraft.v1 import common_pb2
 from mailraft.wire import limits
 from mailraft.wire.fairness.slots import FairSlots
@@ -32,7 +31,7 @@ PageReader = Callable[[common_pb2.UidSet, str, int], Awaitable[Page]]
 
 
 class DownloadBudget:
-    """The memory and the time on the event loop that the downloads of a server share.
+    """The memory that the downloads of a server share.
 
     No download waits for memory, because stalled clients may hold all of it. A download that gets
     none reads one small page at a time. One account gets at most half of the memory.
@@ -44,7 +43,6 @@ class DownloadBudget:
         self._free = self._downloads_max
         self._account_max = max(self._downloads_max // 2, 1)
         self._by_account: Counter[str] = Counter()
-        self.pacer = SharedPacer()
         process_budget.register("read_ahead", self, DownloadBudget._measure, max_bytes)
 
     def _measure(self) -> int:

@@ -5,12 +5,12 @@ The dispatcher has checked that each message number refers to a message that is 
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import AsyncIterator, Callable
 from itertools import islice
 from typing import Final
 
 from mailraft.client import errors
+from mailraft.common.pacing import Pacer
 from mailraft.gateway.common.command_errors import (
     CommandFailedError,
 )
@@ -46,6 +46,7 @@ async def _send_listing(
         return
     output = format_ok(f"{connection.maildrop.count} messages")
     numbers = connection.maildrop.iter_numbers()
+    pacer = Pacer()
     while True:
         batch = list(islice(numbers, LINES_PER_WRITE))
         output += b"".join([b"%d %b\r\n" % (each, get_value(each)) for each in batch])
@@ -54,7 +55,7 @@ async def _send_listing(
             return
         await connection.write(output, more=True)
         output = b""
-        await asyncio.sleep(0)  # A write does not yield to the event loop unless it must wait.
+        await pacer.checkpoint()  # A write does not yield to the event loop unless it must wait.
 
 
 async def handle_retr(connection: Pop3Connection, number: int) -> None:

@@ -64,8 +64,7 @@ class MessageReader:
         page, position = found
         self._taken_count += 1
         stored = page.decode_body(position)
-        pacer = self._budget.pacer if stored is None else None
-        return MessageContent(self._client, self._account, page.messages[position], pacer, stored)
+        return MessageContent(self._client, self._account, page.messages[position], stored=stored)
 
     def _discard_page(self) -> None:
         """Release the messages that were read ahead, and their share of the budget."""

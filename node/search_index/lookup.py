@@ -25,7 +25,7 @@ from mailraft.node.search_index.chunks import TextPart, TextQuery
 from mailraft.node.search_index.database import IndexReader, Segment
 from mailraft.node.search_index.history import IndexedAccount, PinnedAccount
 
-STEP_S = 0.02
+STEP_S = 0.004  # The search of another account waits for one step before each of its own.
 # A search page that uses the index ends after this time.
 PAGE_S = 1.0
 # The limits on the n-grams that are looked up for one condition and for a whole filter.

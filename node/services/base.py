@@ -32,6 +32,7 @@ from google.protobuf import message_factory
 from google.protobuf.descriptor import MethodDescriptor, ServiceDescriptor
 from google.protobuf.message import Message
 
+from mailraft.common.pacing import Pacer
 from mailraft.internal.v1 import command_pb2
 from mailraft.node.cold.reader import ColdReader
 from mailraft.node.common.interfaces import ClusterView, GroupId, ReplicaId, View
@@ -42,7 +43,6 @@ from mailraft.node.mailstore.rights.delegate import Delegate
 from mailraft.node.peers.agreement import Digests
 from mailraft.node.replica.shard import ReadPoint, Replica
 from mailraft.node.services import convert
-from mailraft.node.services.time_slicing import CallTimeSlice
 from mailraft.v1 import cluster_pb2
 from mailraft.wire import errors, limits, metadata, method_policies
 from mailraft.wire.deadlines import compute_time_budget
@@ -186,7 +186,7 @@ class HandlerCall:
     points: Mapping[tuple[GroupId, Hashable], ReadPoint | errors.MailraftError] = field(
         default_factory=dict
     )
-    step: CallTimeSlice = field(default_factory=CallTimeSlice)
+    step: Pacer = field(default_factory=Pacer)
     metadata: Iterable[tuple[str, str | bytes]] | None = None  # This is the gRPC metadata.
     # For a delegate, this checks the request against the rights in a view, and returns them.
     authorize_read: Callable[[View], Delegate] | None = None

@@ -132,7 +132,7 @@ class BatchHandler:
         async def work() -> None:
             try:
                 while pending:
-                    await call.step.yield_if_expired()
+                    await call.step.checkpoint()
                     await run_slice()
             finally:
                 pending.clear()  # If the call was cancelled, no further worker may start.
@@ -150,7 +150,7 @@ class BatchHandler:
             await work()
 
     async def _write(self, item: _BatchItem, call: HandlerCall) -> None:
-        await call.step.yield_if_expired()
+        await call.step.checkpoint()
         await self._run(item, call)
 
     async def _run(
@@ -178,7 +178,7 @@ class BatchHandler:
         except Exception as error:  # noqa: BLE001 - a bug must not fail the rest of the batch
             outcomes = [error] * len(items)
         for item, outcome in zip(items, outcomes, strict=True):
-            await call.step.yield_if_expired()
+            await call.step.checkpoint()
             if isinstance(outcome, Exception):
                 _set_error(item, to_error(outcome, method.descriptor.full_name))
             else:

@@ -13,7 +13,7 @@ from filtered_mail import make_message
 from mailraft.client import PutDocument, errors
 from mailraft.client.ids import request_ids
 from mailraft.cluster.ops.certs import authority
-from mailraft.node.services import time_slicing
+from mailraft.common import pacing
 from mailraft.v1.common_pb2 import Principal, UidSet
 from mailraft.wire.server.access import Role
 from store_calls import record_store_calls
@@ -70,6 +70,21 @@ async def test_only_small_uid_sets_are_batched(site, ranges, is_batched):
     assert ("ModifyKeywords" in calls.separate) != is_batched
 
 
+@pytest.mark.parametrize(("count", "is_batched"), [(32, True), (33, False)])
+async def test_a_large_read_delays_no_batch(site, count, is_batched):
+    """A page of many messages is sent on its own, whether it names IDs, UIDs or a size."""
+    client = site.connect()
+    name, select = await create_inbox(client)
+    with record_store_calls() as calls:
+        await client.get_messages(name, select(1, count))
+        await client.get_messages(name, [f"M{number + 1}" for number in range(count)])
+        await client.get_threads(name, [f"T{number + 1}" for number in range(count)])
+        await client.list_messages(name, page_size=68 + count)
+    reads = {"BatchGetMessages", "BatchGetThreads", "ListMessages"}
+    assert reads.issubset(calls.batched if is_batched else calls.separate)
+    assert reads.isdisjoint(calls.separate if is_batched else calls.batched)
+
+
 @pytest.mark.parametrize("ranges", [(1,), (1, 1000, 3000, 2000)])
 async def test_malformed_uid_sets_are_rejected_separately(site, ranges):
     """A reversed range does not make a large set look small, and the node names the error."""
@@ -83,7 +98,7 @@ async def test_malformed_uid_sets_are_rejected_separately(site, ranges):
 async def test_concurrent_changes_share_a_log_entry(site, monkeypatch):
     """Changes that a client starts together need one log entry, and a retry repeats none."""
     # On a slow machine, the node would otherwise interrupt the batch to serve other calls.
-    monkeypatch.setattr(time_slicing, "CALL_SLICE_S", 600.0)
+    monkeypatch.setattr(pacing, "TIME_SLICE_S", 600.0)
     client = site.connect()
     name, select = await create_inbox(client)
     ids = {uid: request_ids.next() for uid in range(1, MESSAGES + 1)}

@@ -74,7 +74,7 @@ def _check_results(actual, _core, reply):
 class _UnlimitedTimeSlice:
     """A time slice that never expires, so that the comparison runs without interruption."""
 
-    async def yield_if_expired(self):
+    async def checkpoint(self):
         """Return without yielding to the event loop."""
 
 

@@ -5,12 +5,10 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Hashable, Iterator
 from contextlib import contextmanager
-from contextvars import ContextVar
-from typing import Final
 
-# A server sets this to the account of the call, batch item or command that it is serving. It only
-# decides whose share is used, so work without an account may leave the default.
-current_account: Final = ContextVar("current_account", default="")
+from mailraft.common.current_account import current_account
+
+__all__ = ["AccountShares", "current_account"]
 
 
 class AccountShares:

@@ -110,9 +110,9 @@ class SectionSender:
         """Send the messages of a page that still exist, and return their number."""
         messages, count = page.messages[:], 0
         self._selected.owner.qualify_ids(messages)
-        # A user who opens one message does not wait behind the downloads of others.
-        is_short = len(messages) == 1 and messages[0].size_bytes <= SINGLE_READ_MAX_BYTES
-        pacer = Pacer() if is_short else self._downloads.pacer
+        pacer = Pacer()
+        if len(messages) > CONCURRENT_READS:
+            await pacer.wait_for_turn()
         for batch in self._split_into_batches(messages):
             prepared = await self._prepare_concurrently(page, batch, pacer)
             try:

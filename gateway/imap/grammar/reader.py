@@ -86,6 +86,8 @@ class CommandReader:
             self._buffer += data
         else:
             self._inflate_into_buffer(self._inflate, self._inflate.unconsumed_tail + data)
+        if len(data) == _READ_BYTES:  # The next read will probably not have to wait.
+            await self._pacer.checkpoint(is_long=True)
 
     def _inflate_into_buffer(self, inflate: zlib._Decompress, data: bytes) -> bool:
         """Decompress data into the buffer, and return whether that produced any output.

@@ -9,7 +9,6 @@ quickly.
 
 from __future__ import annotations
 
-import asyncio
 from bisect import bisect_left, bisect_right
 from collections.abc import AsyncIterator, Collection, Mapping, Sequence
 from itertools import accumulate, islice, repeat
@@ -76,7 +75,7 @@ async def read(
             columns = {name: column[rows] for name, column in table.columns.items()}
             yield MessageTable(table.uids[rows], columns)
             if rows.stop <= len(table.uids):
-                await asyncio.sleep(0)  # Yield to other connections between full tables.
+                await Pacer().wait_for_turn()  # Only a long command has a full table.
 
 
 async def read_sizes(

@@ -6,6 +6,7 @@ from collections.abc import Callable, Sequence, Sized
 from dataclasses import dataclass, field
 from typing import Final
 
+from mailraft.common.pacing import Pacer
 from mailraft.gateway.jmap.core import limits
 from mailraft.gateway.jmap.core.account import JmapAccount
 from mailraft.gateway.jmap.core.buffers import AccountBuffers, BufferReservation
@@ -26,6 +27,7 @@ class JmapContext:
     message_buffers: AccountBuffers
     reservation: BufferReservation
     response_bytes: int = 0
+    pacer: Pacer = field(default_factory=Pacer)
     # These are the IDs of new Emails by account and creation ID. A merge can change them.
     new_emails: dict[str, dict[str, str]] = field(default_factory=dict)
     _accounts: dict[str, JmapAccount] = field(default_factory=dict)
@@ -48,6 +50,7 @@ class MethodCall:
 
     def __init__(self, context: JmapContext, arguments: JsonObject) -> None:
         self.context = context
+        self.pacer = context.pacer
         self.arguments = JsonMembers(arguments, invalid_argument)
         self.has_written = False
         self.output_bytes = 0

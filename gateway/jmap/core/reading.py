@@ -54,11 +54,15 @@ class ReadableType(ABC):
         if ids is None:
             check_count(found, limits.GET_OBJECTS_MAX)
             ids = list(found)
-        return {
-            "state": state,
-            "list": [{name: found[each][name] for name in names} for each in ids if each in found],
-            "notFound": [each for each in ids if each not in found],
-        }
+        listed = []
+        missing = []
+        for each in ids:
+            await self.call.pacer.checkpoint()
+            if each in found:
+                listed.append({name: found[each][name] for name in names})
+            else:
+                missing.append(each)
+        return {"state": state, "list": listed, "notFound": missing}
 
     async def handle_changes(self) -> JsonObject:
         """Run /changes."""

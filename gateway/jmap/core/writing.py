@@ -110,6 +110,7 @@ class WritableType(LoggedType):
     async def create_all(self, objects: Mapping[str, JsonObject], create: ObjectCreator) -> None:
         """Create objects in order, and record the outcome of each."""
         for creation_id, given in objects.items():
+            await self.call.pacer.checkpoint()
             with record_refusal(self.outcomes["notCreated"], creation_id):
                 stored = await create(JsonMembers(given))
                 self.call.context.created_ids[creation_id] = stored["id"]

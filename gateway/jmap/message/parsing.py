@@ -32,7 +32,10 @@ MIME_TOKEN: Final = re.compile(r"[A-Za-z0-9!#$%&'*+.^_`|~-]{1,127}")
 MEDIA_TYPE: Final = re.compile(f"{MIME_TOKEN.pattern}/{MIME_TOKEN.pattern}")
 VALUE_MAX_CHARS: Final = 900  # A value of a MIME field must fit into one line.
 _ENVELOPE_FIELDS: Final = {each.field.lower() for each in CONVENIENCE_PROPERTIES.values()}
-_STEP_BYTES: Final = 256 * 1024  # The event loop can take the GIL between two steps.
+_STEP_BYTES: Final = 32 * 1024  # The event loop can take the GIL between two steps.
+_SIMPLE_MAX_BYTES: Final = 16 * 1024
+_SIMPLE_BOUNDARIES_MAX: Final = 8
+_SIMPLE_PROPERTIES_MAX: Final = 40
 _FIRST_FIELD_MAX_BYTES: Final = 4_096
 _FIRST_FIELD: Final = re.compile(rb"(?:\xef\xbb\xbf)?(?:From [^\n]*\n)?[!-9;-~]+[ \t]*:")
 
@@ -111,6 +114,15 @@ def _describe_content_fields(part: MimePart) -> JsonObject:
 
 def _limit_to_line(text: str) -> str | None:
     return remove_controls(text)[:VALUE_MAX_CHARS] or None
+
+
+def is_simple(raw: bytes, properties: Sequence[str], request: BodyRequest) -> bool:
+    """Return whether `parse_email` takes about one time slice, and thus needs no thread."""
+    return (
+        len(raw) <= _SIMPLE_MAX_BYTES
+        and raw.count(b"\n--") <= _SIMPLE_BOUNDARIES_MAX
+        and len(properties) + len(request.part_properties) <= _SIMPLE_PROPERTIES_MAX
+    )
 
 
 def parse_email(

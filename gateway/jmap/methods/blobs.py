@@ -132,8 +132,14 @@ def reserve_message(
 async def store_blob(account: JmapAccount, file: BinaryIO) -> str:
     """Upload a seekable file, and return its blobId."""
     digest = hashlib.sha256()
-    while chunk := await asyncio.to_thread(file.read, 1024 * 1024):
+
+    def hash_chunk() -> bool:
+        chunk = file.read(1024 * 1024)
         digest.update(chunk)
+        return bool(chunk)
+
+    while await asyncio.to_thread(hash_chunk):
+        pass
     if not file.tell():
         return _EMPTY_ID
     file.seek(0)

@@ -8,6 +8,7 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
 from typing import Any, Final
 
+from mailraft.common.pacing import iterate_paced
 from mailraft.gateway.jmap.core import limits, queries
 from mailraft.gateway.jmap.core.account import JmapAccount
 from mailraft.gateway.jmap.core.call import MethodCall, check_count
@@ -59,6 +60,7 @@ _TEXT_MAX_CHARS: Final = 2_048
 _TERMS_MAX: Final = 128
 _POSITION_MAX: Final = 2**30
 _SNIPPETS_PER_PAGE: Final = 100
+_STEP_IDS: Final = 500
 _PREVIEW_MAX_BYTES: Final = 255
 _PREVIEW_LEAD_CHARS: Final = 30
 
@@ -86,8 +88,16 @@ async def query_emails(call: MethodCall) -> JsonObject:
     except errors.MailboxNotFoundError:
         request.query.filter.CopyFrom(_NOTHING)
         page = await _read_list(call.account, request)
-    ids = list(map(email_ids.format_email_id, page.message_ids, page.thread_ids))
-    call.count_output(sum(map(len, ids)))
+    ids: list[str] = []
+    for start in range(0, len(page.message_ids), _STEP_IDS):
+        if start:
+            await call.pacer.checkpoint()
+        step = slice(start, start + _STEP_IDS)
+        formatted = list(
+            map(email_ids.format_email_id, page.message_ids[step], page.thread_ids[step])
+        )
+        call.count_output(sum(map(len, formatted)))
+        ids += formatted
     response = queries.format_query(call, page.state, page.position, ids, page.total)
     if page.limit != window.limit:
         response["limit"] = page.limit
@@ -114,7 +124,8 @@ async def list_query_changes(call: MethodCall) -> JsonObject:
         kind = "tooManyChanges" if has_maximum else "cannotCalculateChanges"
         raise MethodError(kind, "the result has changed too much") from None
     removed = list(map(email_ids.format_email_id, changes.removed_ids, changes.removed_thread_ids))
-    added = {row.position: email_ids.get_email_id(row.message) for row in changes.added}
+    rows = iterate_paced(changes.added)
+    added = {row.position: email_ids.get_email_id(row.message) async for row in rows}
     return queries.format_query_changes(call, changes.state, removed, added, changes.total)
 
 
@@ -162,7 +173,11 @@ async def get_snippets(call: MethodCall, read_subjects: SubjectReader) -> JsonOb
         done = set(batch) if is_complete else {row.message.id for row in page.rows}
         pending = [each for each in pending if each not in done]
     subjects = await read_subjects([key for key, each in found.items() if each.subject.matches])
-    snippets = [_format_snippet(e, found[e], subjects.get(e, "")) for e in ids if e in found]
+    snippets = [
+        _format_snippet(each, found[each], subjects.get(each, ""))
+        async for each in iterate_paced(ids)
+        if each in found
+    ]
     return {"list": snippets, "notFound": [each for each in ids if each not in found] or None}
 
 

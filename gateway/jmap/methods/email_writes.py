@@ -225,6 +225,7 @@ class WritableEmailType(EmailType, WritableType):
         _, found = await read_messages(self.account, list(patches))
         groups = defaultdict(list)
         for email_id, patch in patches.items():
+            await self.call.pacer.checkpoint()
             with record_refusal(self.outcomes["notUpdated"], email_id):
                 if email_id not in found:
                     raise object_not_found()

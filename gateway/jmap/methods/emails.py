@@ -27,6 +27,7 @@ from mailraft.gateway.jmap.message.parsing import (
     BODY_PROPERTIES,
     BodyRequest,
     is_message,
+    is_simple,
     parse_email,
 )
 from mailraft.gateway.jmap.methods.blobs import JmapBlob, reserve_message
@@ -44,6 +45,7 @@ from mailraft.v1.message_pb2 import Message
 BODIES_WITHOUT_IDS_MAX = 100
 _BATCH_MESSAGES: Final = 100
 _CONCURRENT_READS_MAX: Final = 8
+_LONG_OUTPUT_BYTES: Final = 16 * 1024
 _EXACT_PARSER_VERSION: Final = 4  # An earlier envelope does not show that a field is repeated.
 
 
@@ -124,9 +126,12 @@ class EmailType(LoggedType):
         is_basic = _DERIVED.keys().isdisjoint(properties)
         view = message_pb2.MESSAGE_VIEW_BASIC if is_basic else message_pb2.MESSAGE_VIEW_FULL
         emails: list[JsonObject] = []
+        is_long = len(ids) > _BATCH_MESSAGES
         for batch in split_batches(ids, _BATCH_MESSAGES):
+            await self.call.pacer.checkpoint(is_long=is_long)
             batch_state, messages = await read_messages(self.account, batch, view)
             state = state or batch_state
+            await self.call.pacer.checkpoint(is_long=is_long)
             emails += await self._describe(messages, properties, body_request)
         return state or await self.account.read_token(), emails
 
@@ -142,6 +147,7 @@ class EmailType(LoggedType):
         response = await self.account.read(request)
         page = ChangedIds(response.new_state, response.more)
         for each in response.message_threads:
+            await self.call.pacer.checkpoint()
             if each.old_thread_id == each.new_thread_id:
                 page.updated.append(format_email_id(each.message_id, each.new_thread_id))
                 continue
@@ -201,7 +207,10 @@ class EmailType(LoggedType):
     async def _describe_exactly(
         self, messages: Mapping[str, Message], properties: Sequence[str], request: BodyRequest
     ) -> list[JsonObject]:
-        emails = {key: describe_message(each, properties) for key, each in messages.items()}
+        emails = {}
+        for email_id, each in messages.items():
+            await self.call.pacer.checkpoint()
+            emails[email_id] = describe_message(each, properties)
         self.call.count_output(len(encode_json(emails)))
         incomplete = [key for key, each in emails.items() if len(each) < len(properties)]
         if not incomplete:
@@ -237,6 +246,10 @@ class EmailType(LoggedType):
     async def _parse(
         self, raw: bytes, blob_id: str, properties: Sequence[str], request: BodyRequest
     ) -> JsonObject:
-        email = await asyncio.to_thread(parse_email, raw, blob_id, properties, request)
+        if is_simple(raw, properties, request):
+            await self.call.pacer.checkpoint(is_long=self.call.output_bytes > _LONG_OUTPUT_BYTES)
+            email = parse_email(raw, blob_id, properties, request)
+        else:
+            email = await asyncio.to_thread(parse_email, raw, blob_id, properties, request)
         self.call.count_output(len(encode_json(email)))
         return email

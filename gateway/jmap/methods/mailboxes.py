@@ -75,7 +75,10 @@ class MailboxType(LoggedType, ListedType):
         mailboxes: list[JsonObject] = []
         async for page in self.account.read_pages(request):
             token = token or page.state
-            mailboxes += map(self.describe, page.mailboxes, page.unread_messages or repeat(0))
+            counts = page.unread_messages or repeat(0)
+            for mailbox, unread_messages in zip(page.mailboxes, counts, strict=False):
+                await self.call.pacer.checkpoint()
+                mailboxes.append(self.describe(mailbox, unread_messages))
         return history.format_state(token), mailboxes
 
     def describe(self, mailbox: mailbox_pb2.Mailbox, unread_messages: int = 0) -> JsonObject:

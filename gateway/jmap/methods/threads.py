@@ -57,6 +57,7 @@ class ThreadType(LoggedType):
         return state or await self.account.read_token(), threads
 
     async def _describe(self, thread: message_pb2.Thread) -> JsonObject:
+        await self.call.pacer.checkpoint()
         email_ids = [format_email_id(each, thread.id) for each in thread.message_ids]
         if len(email_ids) >= _LISTED_MESSAGES_MAX:
             query = query_pb2.MessageQuery(filter=search_pb2.MessageFilter(thread_id=thread.id))

@@ -6,6 +6,7 @@ import heapq
 from collections.abc import Callable, Collection, Iterable, Iterator
 from itertools import islice
 
+from mailraft.common.pacing import Pacer
 from mailraft.node.common.interfaces import Effect
 from mailraft.node.query_index.shard_names import ShardNames
 from mailraft.node.query_index.sorted_names import SortedNames
@@ -13,7 +14,6 @@ from mailraft.node.query_index.usage_ranking import STEP_NAMES_MAX, UsageRanking
 from mailraft.node.replica.shard import Replica
 from mailraft.node.services import read_levels, stale_routes, validate
 from mailraft.node.services.base import HandlerCall
-from mailraft.node.services.time_slicing import CallTimeSlice
 from mailraft.v1 import account_pb2 as pb
 from mailraft.wire import errors, limits, name_search
 from mailraft.wire.addresses import ascii_domain
@@ -41,7 +41,7 @@ class NameSearchHandler:
         )
         point = await read_levels.wait_for_level(replica, level, call)
         kinds = set(request.kinds)
-        time_slice = CallTimeSlice()
+        time_slice = Pacer()
         domains = await _convert_domains(request.domains, time_slice)
         target_domains = await _convert_domains(request.target_domains, time_slice)
         scope = access.get_scope()
@@ -54,7 +54,7 @@ class NameSearchHandler:
                 break
             if call.node.now_s() >= call.deadline_s:
                 raise errors.DeadlineExceededError("the names are still being indexed; try again")
-            await time_slice.yield_if_expired()
+            await time_slice.checkpoint()
         used_domains = {each for each in domains if _select_lists(index, kinds, {each}, scope)}
         if scope.patterns:
             visible = _VisibleNames(scope)
@@ -92,9 +92,9 @@ class NameSearchHandler:
         )
 
     async def _pause_scan(
-        self, replica: Replica, index: ShardNames, call: HandlerCall, time_slice: CallTimeSlice
+        self, replica: Replica, index: ShardNames, call: HandlerCall, time_slice: Pacer
     ) -> None:
-        await time_slice.yield_if_expired()
+        await time_slice.checkpoint()
         if self._open_index(replica, call) is not index:
             raise errors.StaleRouteError("a snapshot or a split has changed the shard; try again")
         if call.node.now_s() >= call.deadline_s:
@@ -120,7 +120,7 @@ class NameSearchHandler:
         self._indexes[replica] = index, replica.listen(on_applied, background=True)
         return index
 
-    def _build(self, replica: Replica, index: ShardNames, time_slice: CallTimeSlice) -> bool:
+    def _build(self, replica: Replica, index: ShardNames, time_slice: Pacer) -> bool:
         try:
             return _repeat(index.read_next, time_slice)
         except BaseException:
@@ -156,11 +156,11 @@ class _VisibleNames:
             yield
 
 
-async def _convert_domains(domains: Iterable[str], time_slice: CallTimeSlice) -> set[str]:
+async def _convert_domains(domains: Iterable[str], time_slice: Pacer) -> set[str]:
     converted = set()
     for domain in domains:
         converted.add(ascii_domain(domain))
-        await time_slice.yield_if_expired()
+        await time_slice.checkpoint()
     return converted
 
 
@@ -174,7 +174,7 @@ def _select_lists(
     return index.select(kinds, allowed) if allowed else []
 
 
-def _repeat(step: Callable[[], bool], time_slice: CallTimeSlice) -> bool:
+def _repeat(step: Callable[[], bool], time_slice: Pacer) -> bool:
     """Repeat a step while it finds work, and return whether it finished within the time slice."""
     while step():
         if time_slice.is_expired():

@@ -93,6 +93,7 @@ async def DownloadBlob(
     )
     while piece:
         for begin in range(0, len(piece), limits.CHUNK_BYTES):
+            await call.step.checkpoint(is_long=end - first > limits.CHUNK_BYTES)
             data = piece[begin : begin + limits.CHUNK_BYTES]
             chunk = pb.BlobChunk(data=data, crc32c=google_crc32c.value(data))
             yield pb.DownloadBlobResponse(chunk=chunk)

@@ -101,7 +101,7 @@ class DisplayHandler:
         html = _Body(selection.html_ids, request.max_text_bytes, converts_html=False)
         described_bytes = 0
         for part in display_parts.iter_leaves(root.part):
-            await call.step.yield_if_expired()
+            await call.step.checkpoint()
             described = await self._describe(key, part, root.reader)
             described_bytes += described.ByteSize()
             if described_bytes > DESCRIPTIONS_MAX_BYTES:
@@ -141,12 +141,14 @@ class DisplayHandler:
                 blob_id=tokens.format_blob_id(row.index, row.ordinal),
             )
             pieces = reader.read(part, PartDecoder(part.encoding), request.offset_bytes)
+            is_long = part.body_size_bytes > limits.CHUNK_BYTES
             async with aclosing(pieces):
                 # A router tries another replica only until it has received the header.
                 piece = await anext(pieces, None)
                 yield pb.DownloadPartResponse(header=header)
                 while piece is not None:
                     for begin in range(0, len(piece), limits.CHUNK_BYTES):
+                        await call.step.checkpoint(is_long=is_long)
                         data = piece[begin : begin + limits.CHUNK_BYTES]
                         chunk = blob_pb2.BlobChunk(data=data, crc32c=google_crc32c.value(data))
                         yield pb.DownloadPartResponse(chunk=chunk)

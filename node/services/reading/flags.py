@@ -66,7 +66,7 @@ class FlagHandler:
 
 async def _read_page(listing: FlagListing, call: HandlerCall) -> pb.ListFlagsResponse:
     while listing.read_step():
-        await call.step.yield_if_expired()
+        await call.step.checkpoint()
     return pb.ListFlagsResponse(
         uids=listing.uids,
         modseqs=listing.modseqs,

@@ -45,7 +45,7 @@ class HeaderReader:
         Fails with BLOB_CORRUPT if the stored body is corrupt.
         """
         number = tokens.parse_message_id(message.id)
-        await self._call.step.yield_if_expired()
+        await self._call.step.checkpoint()
         try:
             row = queries.get_message_body(self._replica.view, self._account_id, number)
         except MailstoreError:

@@ -42,7 +42,9 @@ from mailraft.wire.server.serialized import SerializedResponse
 UID_PAIRS_MAX = 100_000
 # The records of a larger page, such as that of an export, are first loaded on a reader thread.
 INLINE_MESSAGES_MAX = 250
-_CHUNK_IDS = 32  # A page can end early, so its records are not all read at once.
+# A page can pause or end early, so its records are not all read at once.
+_CHUNK_MESSAGES = 16
+_CHUNK_UIDS = 64
 _UID = struct.Struct(">I")
 _CURSOR = struct.Struct(">IIq")  # The UIDVALIDITY, the last UID and the last received time.
 
@@ -78,85 +80,185 @@ class MessageBatchHandler:
     async def BatchGetMessages(
         self, request: pb.BatchGetMessagesRequest, call: HandlerCall
     ) -> pb.BatchGetMessagesResponse:
-        return await _get_messages(request, self._search_index, call)
+        validate.check_account_id(request.account_id)
+        message_view = validate.resolve_view(request.view, with_bytes=True)
+        ranges = _parse_selector(request)
+        # A page token is valid only with the same selector, so it is bound to the selector's bytes.
+        selector = request.messages.SerializeToString(deterministic=True).hex()
+        token_scope = ("BatchGetMessages", request.account_id, selector)
+        start = _parse_page_token(request.page_token, token_scope, _UID)
+        snapshot = await read_levels.read_account(request.account_id, request.read_options, call)
+        with closing(PinnableView(snapshot.replica.view)) as view:
+            page = _MessagePageReader(request, message_view, snapshot, view, call)
+            await page.read(ranges, start[0] if start else 0, self._search_index)
+        if page.next_position:
+            position = _UID.pack(page.next_position)
+            page.response.next_page_token = tokens.encode_page_token(token_scope, position)
+        return page.response
 
 
-async def _get_messages(
-    request: pb.BatchGetMessagesRequest, search_index: SearchIndex | None, call: HandlerCall
-) -> pb.BatchGetMessagesResponse:
-    validate.check_account_id(request.account_id)
-    message_view = validate.resolve_view(request.view, with_bytes=True)
-    ids, ranges = request.messages.ids.ids, _parse_selector(request)
-    # A page token is valid only with the same selector, so it is bound to the selector's bytes.
-    token_scope = (request.account_id, request.messages.SerializeToString(deterministic=True).hex())
-    start = _parse_page_token(request.page_token, ("BatchGetMessages", *token_scope), _UID)
-    snapshot = await read_levels.read_account(request.account_id, request.read_options, call)
-    response = pb.BatchGetMessagesResponse(state=snapshot.state, served=snapshot.served)
-    converter = convert.MessageConverter(snapshot.view, request.account_id, message_view)
-    first, next_position = start[0] if start else 0, 0
-    matches: Iterable[IndexedRecord]
-    if ids:
-        matches = enumerate(_find_by_ids(snapshot, request.account_id, ids[first:]), first)
-    else:
-        number = validate.parse_mailbox_id(request.messages.uid_set.mailbox_id)
-        mailbox = queries.get_mailbox(snapshot.view, request.account_id, number)
-        converter.add_mailbox(mailbox)
-        response.highest_modseq = mailbox.highest_modseq
-        matches, next_position = queries.get_messages_by_uid(
-            snapshot.view,
-            request.account_id,
-            number,
-            request.messages.uid_set.uid_validity,
-            [(max(low, first), high) for low, high in ranges if high >= first],
-            _get_page_size(request),
-        )
-    summaries = PageSummaryReader(search_index, snapshot, request, call)
-    if request.include_imap_summaries:
-        matches = summaries.track(matches)
-    rows: Iterable[IndexedMessage]
-    if request.body_page_bytes:
-        rows, cut = await _add_bodies(matches, converter, snapshot, request, response, call)
-        next_position = cut or next_position
-    else:
-        rows = ((index, record and converter.to_proto(record)) for index, record in matches)
-    if message_view == convert.HEADER:
-        rows, cut = await _add_headers(
-            rows, HeaderReader(snapshot.replica, request.account_id, call)
-        )
-        next_position = cut or next_position
-    if request.include_imap_summaries:
-        rows = list(rows)  # The view is valid only until the first await.
-        if (count := await summaries.add_to(rows)) < len(rows):
-            rows, next_position = rows[:count], rows[count][0]
-    if next_position := _add_messages(rows, request, response) or next_position:
-        response.next_page_token = tokens.encode_page_token(
-            ("BatchGetMessages", *token_scope), _UID.pack(next_position)
-        )
-    return response
+class _MessagePageReader:
+    """Fills one response of BatchGetMessages from one state, in time slices.
 
+    Each step can end the page earlier. `next_position` is the index or UID of the first message
+    that it lacks, or else 0.
+    """
 
-def _add_messages(
-    rows: Iterable[IndexedMessage],
-    request: pb.BatchGetMessagesRequest,
-    response: pb.BatchGetMessagesResponse,
-) -> int:
-    """Add as many messages as fit, and return the index or UID of the next one, or else 0."""
-    budget, messages, cut = ResponseBudget(), list[message_pb2.Message](), 0
-    if request.body_page_bytes:
-        budget.take(limits.BODY_PAGE_MAX_BYTES)
-    # The size of a page with bodies already includes everything except the summaries.
-    is_measured = request.body_page_bytes and not request.include_imap_summaries
-    for index, message in rows:
-        if message is None:
-            response.not_found_ids.append(request.messages.ids.ids[index])
-        elif is_measured or budget.take(message.ByteSize()) or not messages:
-            messages.append(message)
+    def __init__(
+        self,
+        request: pb.BatchGetMessagesRequest,
+        message_view: message_pb2.MessageView.ValueType,
+        snapshot: read_levels.AccountReadView,
+        view: PinnableView,
+        call: HandlerCall,
+    ) -> None:
+        self._request = request
+        self._snapshot = snapshot
+        self._view = view
+        self._call = call
+        self._converter = convert.MessageConverter(view, request.account_id, message_view)
+        self.response = pb.BatchGetMessagesResponse(state=snapshot.state, served=snapshot.served)
+        self.next_position = 0
+
+    async def read(
+        self, ranges: Sequence[tuple[int, int]], first: int, search_index: SearchIndex | None
+    ) -> None:
+        """Read the page that begins with an index of the IDs, or with a UID of the ranges."""
+        request = self._request
+        matches: Iterable[IndexedRecord]
+        if request.messages.HasField("uid_set"):
+            matches = await self._find_by_uids(ranges, first)
         else:
-            cut = index
-            break
-    response.messages.extend(messages)
-    del response.bodies[len(messages) :]
-    return cut
+            matches = enumerate(self._find_by_ids(request.messages.ids.ids[first:]), first)
+        summaries = PageSummaryReader(search_index, self._snapshot, request, self._call)
+        if request.include_imap_summaries:
+            matches = summaries.track(matches)
+        rows: Iterable[IndexedMessage]
+        if request.body_page_bytes:
+            rows = await self._add_bodies(matches)
+        else:
+            to_proto = self._converter.to_proto
+            rows = ((index, record and to_proto(record)) for index, record in matches)
+        if self._converter.message_view == convert.HEADER:
+            rows = await self._add_headers(await self._collect(rows))
+        if request.include_imap_summaries:
+            rows = await self._collect(rows)
+            count = await summaries.add_to(rows)
+            if count < len(rows):
+                self.next_position = rows[count][0]
+                del rows[count:]
+        await self._add_messages(rows)
+
+    async def _give_way(self) -> None:
+        """Pause between two chunks. After any other await, the view must no longer be read."""
+        if self._call.step.is_expired():
+            self._view.pin()
+            await self._call.step.wait_for_turn()
+
+    async def _collect(self, rows: Iterable[IndexedMessage]) -> list[IndexedMessage]:
+        collected = []
+        for row in rows:
+            collected.append(row)
+            if not len(collected) % _CHUNK_MESSAGES:
+                await self._give_way()
+        return collected
+
+    def _find_by_ids(self, ids: Sequence[str]) -> Iterator[record_pb2.MessageRecord | None]:
+        """Yield the record of each ID, or None if the caller can read no such message."""
+        account_id = self._request.account_id
+        delegate = self._snapshot.delegate
+        for start in range(0, len(ids), _CHUNK_MESSAGES):
+            chunk = ids[start : start + _CHUNK_MESSAGES]
+            numbers = {}
+            for message_id in chunk:
+                with suppress(ValueError):
+                    numbers[message_id] = tokens.parse_message_id(message_id)
+            records, _ = queries.get_messages(self._view, account_id, list(numbers.values()))
+            readable = {e.message: e for e in records if delegate is None or delegate.can_read(e)}
+            for message_id in chunk:
+                yield readable.get(numbers[message_id]) if message_id in numbers else None
+
+    async def _find_by_uids(
+        self, ranges: Sequence[tuple[int, int]], first: int
+    ) -> list[IndexedRecord]:
+        account_id = self._request.account_id
+        uid_set = self._request.messages.uid_set
+        number = validate.parse_mailbox_id(uid_set.mailbox_id)
+        mailbox = queries.get_mailbox(self._view, account_id, number)
+        self._converter.add_mailbox(mailbox)
+        self.response.highest_modseq = mailbox.highest_modseq
+        page_size = _get_page_size(self._request)
+        matches: list[IndexedRecord] = []
+        while True:
+            remaining = ((max(low, first), high) for low, high in ranges if high >= first)
+            count = min(page_size - len(matches), _CHUNK_UIDS)
+            found, self.next_position = queries.get_messages_by_uid(
+                self._view, account_id, number, uid_set.uid_validity, remaining, count
+            )
+            matches += found
+            if not self.next_position or len(matches) == page_size:
+                return matches
+            first = self.next_position
+            await self._give_way()
+
+    async def _add_bodies(self, matches: Iterable[IndexedRecord]) -> list[IndexedMessage]:
+        """Add the bodies of as many messages as one page may hold, and return those messages."""
+        rows: list[IndexedMessage] = []
+        located: dict[int, queries.BodyRow] = {}
+        left_bytes = min(self._request.body_page_bytes, limits.BODY_PAGE_MAX_BYTES)
+        header_max_bytes = HEADER_MAX_BYTES if self._converter.message_view == convert.HEADER else 0
+        for index, record in matches:
+            message = None
+            if record is not None:
+                message = self._converter.to_proto(record)
+                size_bytes = record.size_bytes
+                left_bytes -= message.ByteSize() + min(size_bytes, header_max_bytes)
+                left_bytes -= size_bytes if fits_in_page(size_bytes) else 0
+                if located and (left_bytes < 0 or len(located) == limits.BODY_PAGE_MESSAGES_MAX):
+                    self.next_position = index
+                    break
+                located[index] = queries.locate_body(self._view, record)
+            rows.append((index, message))
+            if not len(rows) % _CHUNK_MESSAGES:
+                await self._give_way()
+        bodies = PageBodyReader(self._snapshot.replica, self._request, self._call)
+        await bodies.add_to(self.response, list(located.values()))
+        if len(self.response.bodies) == len(located):
+            return rows
+        self.next_position = list(located)[len(self.response.bodies)]
+        return [each for each in rows if each[0] < self.next_position]
+
+    async def _add_headers(self, rows: list[IndexedMessage]) -> list[IndexedMessage]:
+        """Add the header to as many messages as one page may read, and return those messages."""
+        headers = HeaderReader(self._snapshot.replica, self._request.account_id, self._call)
+        for count, (index, message) in enumerate(rows):
+            if headers.is_exhausted:
+                self.next_position = index
+                return rows[:count]
+            if message is not None:
+                await headers.add_to(message)
+        return rows
+
+    async def _add_messages(self, rows: Iterable[IndexedMessage]) -> None:
+        """Add as many messages to the response as fit."""
+        request = self._request
+        budget = ResponseBudget()
+        messages = self.response.messages
+        if request.body_page_bytes:
+            budget.take(limits.BODY_PAGE_MAX_BYTES)
+        # The size of a page with bodies already includes everything except the summaries.
+        is_measured = request.body_page_bytes and not request.include_imap_summaries
+        for count, (index, message) in enumerate(rows, 1):
+            if message is None:
+                self.response.not_found_ids.append(request.messages.ids.ids[index])
+            elif is_measured or budget.take(message.ByteSize()) or not messages:
+                messages.append(message)
+            else:
+                self.next_position = index
+                break
+            if not count % _CHUNK_MESSAGES:
+                await self._give_way()
+        del self.response.bodies[len(messages) :]
 
 
 def _parse_selector(request: pb.BatchGetMessagesRequest) -> list[tuple[int, int]]:
@@ -178,58 +280,6 @@ def _get_page_size(request: pb.BatchGetMessagesRequest) -> int:
     if request.body_page_bytes or request.include_imap_summaries:
         return limits.BODY_PAGE_MESSAGES_MAX
     return PAGE_MESSAGES_MAX if request.view == convert.HEADER else limits.PAGE_SIZE_MAX
-
-
-async def _add_bodies(
-    matches: Iterable[IndexedRecord],
-    converter: convert.MessageConverter,
-    snapshot: read_levels.AccountReadView,
-    request: pb.BatchGetMessagesRequest,
-    response: pb.BatchGetMessagesResponse,
-    call: HandlerCall,
-) -> tuple[list[IndexedMessage], int]:
-    """Add the bodies of as many messages as one page may hold to the response.
-
-    Returns those messages and the index or UID of the next message, which is 0 if all were
-    processed.
-    """
-    rows: list[IndexedMessage] = []
-    located: dict[int, queries.BodyRow] = {}
-    left_bytes, cut = min(request.body_page_bytes, limits.BODY_PAGE_MAX_BYTES), 0
-    header_max_bytes = HEADER_MAX_BYTES if converter.message_view == convert.HEADER else 0
-    for index, record in matches:  # The view is valid only until the first await.
-        message = None
-        if record is not None:
-            message, size_bytes = converter.to_proto(record), record.size_bytes
-            left_bytes -= message.ByteSize() + min(size_bytes, header_max_bytes)
-            left_bytes -= size_bytes if fits_in_page(size_bytes) else 0
-            if located and (left_bytes < 0 or len(located) == limits.BODY_PAGE_MESSAGES_MAX):
-                cut = index
-                break
-            located[index] = queries.locate_body(snapshot.view, record)
-        rows.append((index, message))
-    await PageBodyReader(snapshot.replica, request, call).add_to(response, list(located.values()))
-    if len(response.bodies) < len(located):
-        cut = list(located)[len(response.bodies)]
-        rows = [each for each in rows if each[0] < cut]
-    return rows, cut
-
-
-async def _add_headers(
-    rows: Iterable[IndexedMessage], headers: HeaderReader
-) -> tuple[list[IndexedMessage], int]:
-    """Add the header to as many messages as one page may read.
-
-    Returns those messages and the index or UID of the next message, which is 0 if all were
-    processed.
-    """
-    listed = list(rows)  # The view is valid only until the first await.
-    for count, (index, message) in enumerate(listed):
-        if headers.is_exhausted:
-            return listed[:count], index
-        if message is not None:
-            await headers.add_to(message)
-    return listed, 0
 
 
 class ListingHandler:
@@ -335,7 +385,7 @@ class ListingHandler:
         for start in range(0, len(page.stored), limits.PAGE_SIZE_DEFAULT):
             if start:
                 view.pin()
-                await call.step.yield_if_expired()
+                await call.step.checkpoint()
             records = page.stored[start : start + limits.PAGE_SIZE_DEFAULT]
             serialized = self._summaries.serialize(records, converter, left_bytes)
             left_bytes -= sum(map(len, serialized))
@@ -392,23 +442,6 @@ async def _prefetch_rows(replica: Replica, view: PinnableView, row_keys: list[by
     await disk_reads.prefetch_rows(replica.view, row_keys)
     if replica.applied_index == applied_index:
         view.close()  # The live view is cheaper to read.
-
-
-def _find_by_ids(
-    snapshot: read_levels.AccountReadView, account_id: str, ids: Sequence[str]
-) -> Iterator[record_pb2.MessageRecord | None]:
-    """Yield the record of each ID, or None if the caller can read no such message."""
-    delegate = snapshot.delegate
-    for start in range(0, len(ids), _CHUNK_IDS):
-        chunk = ids[start : start + _CHUNK_IDS]
-        numbers = {}
-        for message_id in chunk:
-            with suppress(ValueError):
-                numbers[message_id] = tokens.parse_message_id(message_id)
-        records, _ = queries.get_messages(snapshot.view, account_id, list(numbers.values()))
-        readable = {e.message: e for e in records if delegate is None or delegate.can_read(e)}
-        for message_id in chunk:
-            yield readable.get(numbers[message_id]) if message_id in numbers else None
 
 
 def _list_filtered(

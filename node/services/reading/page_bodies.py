@@ -60,7 +60,7 @@ class PageBodyReader:
         if len(included) > 1:
             await blob_source.prefetch(self._replica, included)
         for row in rows:
-            await self._call.step.yield_if_expired()
+            await self._call.step.checkpoint()
             body = response.bodies.add()
             if row.parts or not fits_in_page(row.size_bytes):
                 continue
@@ -109,7 +109,7 @@ class PageBodyReader:
                 defer=self._request.defer_cold_read,
             )
             for offset, row, body in span.wanted:
-                await self._call.step.yield_if_expired()
+                await self._call.step.checkpoint()
                 begin = offset - span.start
                 self._fill(body, row, data[begin : begin + row.stored_bytes])
 

@@ -84,7 +84,7 @@ class PageSummaryReader:
             if size_bytes >= PARSE_BYTES:
                 del summaries[number:]
                 break
-            await self._call.step.yield_if_expired()
+            await self._call.step.checkpoint()
             # If the body was purged meanwhile or has several parts, it fails the checks.
             row = queries.BodyRow(
                 record.body.index,

@@ -87,7 +87,7 @@ class PartReader:
     async def run(self, decode: Callable[[], T], size_bytes: int) -> T:
         """Run a function that processes `size_bytes`, without blocking the event loop for long."""
         if size_bytes <= DECODE_INLINE_MAX_BYTES:
-            await self._call.step.yield_if_expired()
+            await self._call.step.checkpoint()
             return decode()
         async with self._thread_lock.hold(current_account.get()):
             return await asyncio.to_thread(decode)

@@ -161,7 +161,6 @@ class QueryRunner:
                         has_progressed = True
                         if call.node.now_s() >= until_s:
                             raise ListIncompleteError
-                        await asyncio.sleep(0)
                         await self._scheduler.wait_for_slice(call, is_first=False)
         except (TimeoutError, errors.DeadlineExceededError):
             # A turn can outlast the reserve. Without progress, the caller would continue forever.

@@ -11,7 +11,6 @@ the query index. The page tokens are the same either way.
 
 from __future__ import annotations
 
-import asyncio
 from bisect import bisect_right
 from collections.abc import Callable, Iterable, MutableSequence, Sequence
 from contextlib import closing
@@ -115,7 +114,7 @@ class SearchHandler:
             if not page_request.page_token or examined >= UIDS_MAX or call.node.now_s() >= until_s:
                 page.uid_ranges[:], page.examined_messages = ranges, examined
                 return page
-            await asyncio.sleep(0)
+            await self._scheduler.wait_for_slice(call, is_first=False)
 
     async def _search_page(
         self, request: pb.SearchMessagesRequest, call: HandlerCall

@@ -14,8 +14,8 @@ from mailraft.node.services.base import HandlerCall
 from mailraft.node.services.reading import blob_source, headers
 from mailraft.v1 import search_pb2 as pb
 
-# Searching a header of up to this size is faster than dispatching it to a worker thread.
-HEADER_INLINE_MAX_BYTES = 4 * 1024
+# Searching up to this much is faster than dispatching it to a worker thread.
+INLINE_MAX_BYTES = 8 * 1024
 
 
 class TextMatcher:
@@ -65,9 +65,9 @@ class TextMatcher:
                 text = message_text.extract_header_text(raw, charset)
             return test(filters.SearchCandidate(record, text)) is not False
 
-        if self._in_body or len(raw) > HEADER_INLINE_MAX_BYTES:
+        if len(raw) > INLINE_MAX_BYTES:
             return await asyncio.to_thread(read)
-        await self._call.step.yield_if_expired()
+        await self._call.step.checkpoint()
         return read()
 
     async def _read_searched(self, row: queries.BodyRow) -> tuple[bytes, str | None]:

@@ -39,7 +39,7 @@ async def SetRights(request: pb.SetRightsRequest, call: HandlerCall) -> pb.SetRi
         )
     action = command_pb2.SetRights(account_id=request.account_id)
     for number, change in enumerate(request.changes):
-        await call.step.yield_if_expired()
+        await call.step.checkpoint()
         action.changes.append(_parse_change(change, request.account_id, f"changes[{number}]"))
     result = await _commit_with_pointers(request, action, call)
     return pb.SetRightsResponse(state=result.state, served=result.served)

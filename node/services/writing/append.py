@@ -49,7 +49,7 @@ async def AppendMessages(
     compressed_bodies: list[bytes] = []
     fingerprint_parts: list[bytes] = []
     for number, requested in enumerate(request.messages):
-        await call.step.yield_if_expired()
+        await call.step.checkpoint()
         field = f"messages[{number}]"
         item = action.items.add()
         _copy_placement(requested, item, field, call)
@@ -101,7 +101,7 @@ async def AppendMessages(
     if document_changes:
         response.document_etag = documents.make_new_etag(result)
     for stored in result.reply.append.messages:
-        await call.step.yield_if_expired()
+        await call.step.checkpoint()
         response_message = response.messages.add(
             message_id=tokens.format_message_id(stored.message),
             blob_id=tokens.format_blob_id(stored.body.index, stored.body.ordinal),

@@ -29,7 +29,7 @@ async def _modify_keywords(
     selectors: dict[int, selection.ParsedSelector] = {}  # These are of the valid requests.
     writes = []
     for index, request in enumerate(requests):
-        await call.step.yield_if_expired()
+        await call.step.checkpoint()
         try:
             mutations.validate_request(request)
             selector = selection.parse_selector(request.messages, accepts_thread=True)
@@ -62,7 +62,7 @@ async def _build_response(
     response.state = result.state
     response.served.CopyFrom(result.served)
     for changed in outcome.changed[:]:
-        await call.step.yield_if_expired()
+        await call.step.checkpoint()
         _fill_keyword_change(changed, response.changed.add())
     if outcome.modified:
         response.modified_ids.extend(selection.list_modified_ids(outcome))

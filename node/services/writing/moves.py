@@ -35,7 +35,7 @@ async def UpdateMemberships(
         remaining=selector.compute_remaining(outcome.resume_uid),
     )
     for each in outcome.changed:
-        await call.step.yield_if_expired()
+        await call.step.checkpoint()
         response_message = response.changed.add(
             message_id=tokens.format_message_id(each.message),
             modseq=each.modseq,
@@ -170,7 +170,7 @@ async def _to_mapping(
     mapped: command_pb2.MappedMessage, call: HandlerCall
 ) -> message_pb2.MessageMapping:
     """Convert one source-to-target UID mapping, as COPYUID reports it (RFC 9051 section 7.1)."""
-    await call.step.yield_if_expired()
+    await call.step.checkpoint()
     return message_pb2.MessageMapping(
         message_id=tokens.format_message_id(mapped.message),
         source_uid=mapped.source_uid,

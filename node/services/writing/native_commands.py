@@ -74,7 +74,7 @@ async def _build_checked_commands(
         pending, contents, native_output.derived[:], strict=True
     ):
         if parts:  # A single message does not yield a second time.
-            await call.step.yield_if_expired()
+            await call.step.checkpoint()
         try:
             derived, thread_keys = content.complete_derived(
                 native_derived if native_derived.derived else None, raw
@@ -116,7 +116,7 @@ async def _verify_contents(
     columns = checked.data[:], checked.sizes_bytes[:], checked.sha256s[:], checked.dictionaries[:]
     contents = []
     for received in zip(*columns, strict=True):
-        await call.step.yield_if_expired()
+        await call.step.checkpoint()
         try:
             contents.append(content.verify_and_compress(received, dictionary))
         except Exception as error:  # noqa: BLE001 - to_error logs unexpected exceptions

@@ -51,7 +51,7 @@ async def enforce(parts: Sequence[DeliveryCommand], call: HandlerCall) -> list[V
     await replica.read(common_pb2.CONSISTENCY_LEASE, deadline_s=call.deadline_s)
     verified: list[VerifiedRecipient] = []
     for part in parts:
-        await call.step.yield_if_expired()
+        await call.step.checkpoint()
         requested = {each.account_id: each for each in part.delivery.recipients[:]}
         # The reverse order keeps the remaining indexes valid.
         for index, account_id in reversed([*enumerate(_list_account_ids(part))]):

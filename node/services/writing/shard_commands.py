@@ -54,7 +54,7 @@ async def build_commands(
     content: PreparedBody | None = None
     time_ms, fingerprint, last_placement = internal_time.get_requested_ms(delivery), b"", b""
     for requested, result in zip(recipients, results, strict=True):
-        await call.step.yield_if_expired()
+        await call.step.checkpoint()
         account_id = requested.account_id
         try:
             validate.check_account_id(account_id)

@@ -14,6 +14,7 @@ from collections.abc import AsyncIterator, Callable
 
 import google_crc32c
 
+from mailraft.common.pacing import Pacer
 from mailraft.internal.v1 import command_pb2
 from mailraft.node.mailstore.accounts.account_change import account_key_prefix
 from mailraft.node.mailstore.accounts.incarnations import find_request_result
@@ -230,7 +231,9 @@ class _UploadStream:
     async def _read_parts(self, requests: AsyncIterator[pb.UploadBlobRequest]) -> None:
         """Read all chunks, and propose every part but the last, which stays in the buffer."""
         size_bytes = self._header.size_bytes
+        pacer = Pacer()
         while True:
+            await pacer.checkpoint(is_long=True)
             data = await _next_chunk(requests)
             self._chunks.append(data)
             self._buffered_bytes += len(data)

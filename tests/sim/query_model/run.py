@@ -15,10 +15,10 @@ from tests.sim.query_model.scenario import DEADLINE_S
 from tests.sim.query_model.thread_scenario import ThreadScenario
 
 from mailraft.client import AsyncClient
+from mailraft.common import pacing
 from mailraft.node.mailstore.accounts.account_change import account_key_prefix
 from mailraft.node.mailstore.messages import thread_merges
 from mailraft.node.query_index import account_index, cache, result_list, saver, table
-from mailraft.node.services import time_slicing
 from mailraft.node.services.reading import query_runner
 from mailraft.node.services.reading import search as search_service
 from mailraft.node.services.reading.query_runner import QueryTurn
@@ -59,8 +59,7 @@ async def run_scenario(directory: Path, seed: int, rounds: int, counts: Counter)
         scenario = ThreadScenario(client, channels, ACCOUNT, seed, counts)
         for _ in range(rounds):
             with pytest.MonkeyPatch.context() as patch:
-                patch.setattr(time_slicing, "READ_SHARE", 1)
-                patch.setattr(time_slicing, "READ_SLICE_S", 0.1)
+                patch.setattr(pacing, "TIME_SLICE_S", 0.1)
                 patch.setattr(saver, "ACCOUNTS_PER_S", 1_000_000)
                 # The scenario expects one state for each write, without maintenance steps.
                 patch.setattr(thread_merges, "WORK_PER_ENTRY_MAX", 10**6)

@@ -24,7 +24,6 @@ from tests.system.search_index.comparison import start_comparison
 from mailraft.migrate.corpus import Corpus, default_path
 from mailraft.mime import message_text
 from mailraft.node.search_index import ngrams
-from mailraft.node.services import time_slicing
 
 SMALL_ACCOUNT_MESSAGES = 20
 LARGE_ACCOUNT_MESSAGES = 6_000
@@ -50,7 +49,6 @@ def run_task(seed: str, raws: Sequence[bytes], count: int, *, large: bool) -> Co
     parse_once = functools.cache(message_text.extract_searchable_text)
     with (
         patch.object(message_text, "extract_searchable_text", parse_once),
-        patch.object(time_slicing, "READ_SHARE", 1.0),  # There are no other calls to wait for.
         patch.object(ngrams, "read_bitmap", wraps=ngrams.read_bitmap) as read_bitmap,
         tempfile.TemporaryDirectory(dir=MEMORY if MEMORY.is_dir() else None) as directory,
     ):

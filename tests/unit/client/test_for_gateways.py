@@ -12,8 +12,8 @@ import pytest
 from imap_gateway import run_single_node
 from mailraft.client import AsyncClient, Client, MessageView, WatchList, calls, errors
 from mailraft.client.watching import AccountWatchProgress
+from mailraft.common import pacing
 from mailraft.node.mailstore.queries import queries, search, uid_gaps
-from mailraft.node.services import time_slicing
 from mailraft.node.services.reading import headers
 from mailraft.node.services.reading import search as searches
 from mailraft.passwords import hashes as passwords
@@ -132,7 +132,7 @@ async def test_a_search_among_uids_finds_each_once(
 async def test_uids_of_a_large_mailbox(mail: AsyncClient, monkeypatch: pytest.MonkeyPatch) -> None:
     """list_uids uses the recorded UID gaps while they are few, and scans the mailbox otherwise."""
     monkeypatch.setattr(queries, "UIDS_MAX", 2)
-    monkeypatch.setattr(time_slicing, "READ_SLICE_S", 0)
+    monkeypatch.setattr(pacing, "TIME_SLICE_S", 0)
     with monkeypatch.context() as without_a_walk:
         without_a_walk.delattr(queries, "list_uid_ranges")
         assert await mail.list_uids("alice") == [(1, 20)]

@@ -11,10 +11,10 @@ import pytest
 
 from imap_gateway import hide_list_flags, run_single_node
 from mailraft.client import AsyncClient, Consistency, MessageView, NewMessage, errors
+from mailraft.common.pacing import Pacer
 from mailraft.node.mailstore.queries import flags
 from mailraft.node.services import base
 from mailraft.node.services.reading import flag_cache
-from mailraft.node.services.time_slicing import CallTimeSlice
 from mailraft.v1.common_pb2 import UidSet
 from mailraft.v1.mailbox_pb2 import Mailbox
 from mailraft.wire import limits
@@ -140,14 +140,14 @@ async def test_a_page_shows_one_state(
     await mail.append("alice", [MAIL] * 5)
     every = select(await mail.get_mailbox("alice", "INBOX"), *ALL)
     before = await mail.list_flags("alice", every)
-    original = CallTimeSlice.yield_if_expired
+    original = Pacer.checkpoint
 
-    async def change_once(_: CallTimeSlice) -> None:
-        monkeypatch.setattr(CallTimeSlice, "yield_if_expired", original)
+    async def change_once(_: Pacer) -> None:
+        monkeypatch.setattr(Pacer, "checkpoint", original)
         await CHANGES[change](mail, every)
 
     monkeypatch.setattr(flags, "STEP_MESSAGES", 2)
-    monkeypatch.setattr(CallTimeSlice, "yield_if_expired", change_once)
+    monkeypatch.setattr(Pacer, "checkpoint", change_once)
     page = await mail.list_flags("alice", every, consistency=Consistency.LINEARIZABLE)
     assert (page.state, page.uids, page.next_uid) == (before.state, [1, 2], 3)
     assert page.flag_sets == before.flag_sets

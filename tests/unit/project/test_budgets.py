@@ -20,9 +20,9 @@ from api_site import run_api_site
 from imap_client import ImapTestClient
 from mailraft.accounts.domains import cache
 from mailraft.client.ids import request_ids
+from mailraft.common import pacing
 from mailraft.gateway.outgoing.smtp import SmtpRelay
 from mailraft.gateway.queue.attempt import EntryProcessor
-from mailraft.node.services import time_slicing
 from mailraft.passwords.hashes import hash_password
 from mailraft.v1 import (
     blob_pb2,
@@ -223,9 +223,8 @@ async def test_an_operation_keeps_to_its_budget(name, tmp_path, monkeypatch):
     """Neither the Python calls, the RPCs nor the log entries have grown by a tenth."""
     # On a slow machine, the table of domains would otherwise expire in every round.
     monkeypatch.setattr(cache, "MAX_AGE_S", 3_600)
-    # So would the time slices, and a list would then wait for a timer that has been postponed.
-    for limit in ("CALL_SLICE_S", "READ_SLICE_S", "READ_BURST_S"):
-        monkeypatch.setattr(time_slicing, limit, 3_600)
+    # So would the time slices.
+    monkeypatch.setattr(pacing, "TIME_SLICE_S", 3_600)
     async with prepare(tmp_path, name) as operations:
         await measure_round(operations, name)  # This round fills the caches.
         rounds = [await measure_round(operations, name) for _ in range(ROUNDS)]

@@ -2,12 +2,20 @@
 
 from __future__ import annotations
 
+from collections import Counter
+from itertools import pairwise
+from unittest import mock
+
 import pytest
 
 from jmap_site import make_message
 from mailraft.accounts.submissions.access import call_store
 from mailraft.client import errors
-from mailraft.gateway.jmap.methods import emails
+from mailraft.common.pacing import Pacer
+from mailraft.gateway.jmap.core.encoding import encode_response
+from mailraft.gateway.jmap.core.request import Invocation
+from mailraft.gateway.jmap.core.values import encode_json
+from mailraft.gateway.jmap.methods import email_updates, emails
 from mailraft.node.services.reading import messages, query
 from mailraft.v1 import message_service_pb2, query_pb2
 from mailraft.wire import limits
@@ -75,10 +83,44 @@ async def test_ids_only_needs_rights_in_the_whole_account(site, user):
 
 async def test_missing_and_malformed_ids_do_not_displace_others(site, user, monkeypatch):
     """BatchGetMessages keeps the order of the request across the chunks in which it reads."""
-    monkeypatch.setattr(messages, "_CHUNK_IDS", 3)
+    monkeypatch.setattr(messages, "_CHUNK_MESSAGES", 3)
     first, second, third = (e.message_id for e in await site.store.append(user.name, MESSAGES))
     request = message_service_pb2.BatchGetMessagesRequest(account_id=user.name)
     request.messages.ids.ids.extend(["malformed", third, first, "Mvvvv", second])
     page = await call_store(site.store, request)
     assert [each.id for each in page.messages] == [third, first, second]
     assert page.not_found_ids == ["malformed", "Mvvvv"]
+
+
+async def test_a_long_request_gives_way_between_its_emails(site, user, monkeypatch):
+    """No more than one Email is described, parsed or changed without a checkpoint."""
+    await site.store.append(user.name, MESSAGES)
+    ids = (await user.call("Email/query"))["ids"]
+    events = []
+
+    def record(owner, name):
+        real = getattr(owner, name)
+        monkeypatch.setattr(owner, name, lambda *a, **k: events.append(name) or real(*a, **k))
+
+    async def checkpoint(_, **__):
+        events.append("checkpoint")
+
+    monkeypatch.setattr(Pacer, "checkpoint", checkpoint)
+    record(emails, "describe_message")
+    record(emails, "parse_email")
+    record(email_updates, "apply_patch")
+    await user.call("Email/get", ids=ids)
+    await user.call("Email/set", update={each: {"keywords/a": True} for each in ids})
+    steps = [each for each in events if each != "checkpoint"]
+    assert Counter(steps) == {"describe_message": 3, "parse_email": 3, "apply_patch": 3}
+    assert all("checkpoint" in pair for pair in pairwise(events))
+
+
+@pytest.mark.parametrize("items", [["ü"] * 50_000, [{"a": "x" * 20_000}] * 20, []], ids=len)
+async def test_a_large_response_is_encoded_in_steps(items):
+    """The JSON is the same, and each step has a small part of it."""
+    response = Invocation("Email/get", {"list": items, "notFound": None, "ids": [1]}, "c")
+    pacer = mock.AsyncMock(Pacer)
+    encoded = await encode_response(response, 10**6, pacer)
+    assert encoded == encode_json(response)
+    assert pacer.checkpoint.await_count > len(encoded) // 25_000

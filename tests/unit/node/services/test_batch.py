@@ -25,9 +25,10 @@ from tests.unit.node.services.test_node import (
     start_fake_node,
 )
 
+from mailraft.common import pacing
 from mailraft.node.common.interfaces import META_GROUP, get_node_number
 from mailraft.node.replica.shard import ReadPoint, Replica
-from mailraft.node.services import batch, time_slicing
+from mailraft.node.services import batch
 from mailraft.node.services.base import BoundService, HandlerCall
 from mailraft.node.services.register import create_services
 from mailraft.node.services.writing import keywords
@@ -104,7 +105,7 @@ async def test_every_kind_of_item_has_a_handler() -> None:
 async def test_a_full_batch_marks_the_reads_to_retry(monkeypatch: pytest.MonkeyPatch) -> None:
     """Reads that exceed a batch's response limit get REPLY_FULL, and writes still get results."""
     # Make the batch span several loop iterations.
-    monkeypatch.setattr(time_slicing, "CALL_SLICE_S", 0.0)
+    monkeypatch.setattr(pacing, "TIME_SLICE_S", 0.0)
     noise = bytes(range(256)) * 4_000  # 1,024,000 bytes
     async with start_fake_node() as (_, calls):
         await calls.create(ALICE)
@@ -293,7 +294,7 @@ async def test_a_batch_needs_no_task_per_item(
     monkeypatch: pytest.MonkeyPatch, slice_s: float
 ) -> None:
     """Keyword changes in one shard share a log entry, and neither they nor gets start a task."""
-    monkeypatch.setattr(time_slicing, "CALL_SLICE_S", slice_s)
+    monkeypatch.setattr(pacing, "TIME_SLICE_S", slice_s)
     async with start_fake_node() as (node, calls):
         await calls.create(ALICE)
         await calls.deliver(delivery(MAIL, ALICE))
@@ -338,7 +339,7 @@ async def test_a_bug_fails_only_its_own_keyword_change(monkeypatch: pytest.Monke
 
 async def test_a_long_batch_yields_and_can_be_cancelled(monkeypatch: pytest.MonkeyPatch) -> None:
     """A batch lets other calls run between its items, and leaves no task when it is cancelled."""
-    monkeypatch.setattr(time_slicing, "CALL_SLICE_S", -1.0)
+    monkeypatch.setattr(pacing, "TIME_SLICE_S", -1.0)
     node = FakeNode()
     for request in (flag(ALICE), blob_pb2.GetBlobRequest(account_id=ALICE, message_id="M1")):
         for iterations in range(1, 8):

@@ -21,13 +21,13 @@ import grpc
 from google.protobuf import message_factory
 
 from dict_view import DictView
+from mailraft.common import pacing
 from mailraft.internal.v1 import command_pb2
 from mailraft.node import services
 from mailraft.node.common.interfaces import Configuration, DeleteBody, Entry, Peer, replica_id
 from mailraft.node.consensus.quorum_reads import ReplicaPosition
 from mailraft.node.mailstore.machine import MailStateMachine
 from mailraft.node.replica.shard import Leadership, Replica
-from mailraft.node.services import time_slicing
 from mailraft.v1 import (
     account_pb2,
     batch_pb2,
@@ -416,7 +416,7 @@ async def start_fake_node() -> AsyncIterator[tuple[FakeNode, ServiceStubs]]:
 
     Time slices are made very long so that page boundaries do not depend on the machine's speed.
     """
-    with patch.object(time_slicing, "READ_SLICE_S", 60.0):
+    with patch.object(pacing, "TIME_SLICE_S", 60.0):
         async with _running() as found:
             yield found
 

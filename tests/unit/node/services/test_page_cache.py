@@ -12,13 +12,13 @@ from tests.unit.node.services.test_node import ALICE, FakeNode, account_in
 
 import fuzzing
 from dict_view import DictView
+from mailraft.common import pacing
 from mailraft.internal.v1 import command_pb2, record_pb2
 from mailraft.node.engine import keys
 from mailraft.node.mailstore import renumber, rules
 from mailraft.node.mailstore.errors import MailstoreError
 from mailraft.node.mailstore.maintenance import task_queue
 from mailraft.node.mailstore.queries import mailbox_history, queries
-from mailraft.node.services import time_slicing
 from mailraft.node.services.base import HandlerCall, to_error
 from mailraft.node.services.reading import pages
 from mailraft.node.services.reading.messages import ListingHandler
@@ -310,8 +310,8 @@ async def test_a_page_that_was_read_during_a_change_is_not_reused(monkeypatch):
     shard = await make_shard()
     paused, resumed = asyncio.Event(), asyncio.Event()
 
-    class PausingSlice(time_slicing.CallTimeSlice):
-        async def yield_if_expired(self):
+    class PausingSlice(pacing.Pacer):
+        async def checkpoint(self):
             paused.set()
             await resumed.wait()
 

@@ -20,6 +20,7 @@ from tests.unit.node.services.test_search import (
     text,
 )
 
+from mailraft.common import pacing
 from mailraft.internal.v1 import record_pb2
 from mailraft.mime import folding
 from mailraft.node.admin.hot_spots import HotSpots
@@ -103,7 +104,7 @@ async def test_a_search_yields_after_each_message(
         # The scheduler pins the view at each pause of a scan or of the query index.
         monkeypatch.setattr(time_slicing.PinnableView, "pin", count_pause)
         background = asyncio.ensure_future(others())
-        with patch.object(time_slicing, "READ_SLICE_S", 0.0):
+        with patch.object(pacing, "TIME_SLICE_S", 0.0):
             response = await fetch_all_pages(calls.messages.SearchMessages, request)
         background.cancel()
     assert [each.id for page in response for each in page.messages] == expected_ids
@@ -136,7 +137,7 @@ async def test_messages_expunged_while_a_search_pauses(monkeypatch: pytest.Monke
             await real(self, call, **options)
 
         monkeypatch.setattr(time_slicing.ReadScheduler, "wait_for_slice", turn)
-        with patch.object(time_slicing, "READ_SLICE_S", 0.0):
+        with patch.object(pacing, "TIME_SLICE_S", 0.0):
             found = await calls.messages.SearchMessages(request)
         assert not to_expunge
         assert len(found.messages) == len(MESSAGES)
@@ -150,10 +151,11 @@ async def test_a_search_that_takes_too_long_ends_at_its_deadline(
     """A sorted search that cannot finish in time fails with DEADLINE_EXCEEDED."""
     async with start_fake_node() as (_, calls):
         await create_sample_account(calls)
-        monkeypatch.setattr(time_slicing, "READ_SHARE", 1e-9)
+        monkeypatch.setattr(pacing, "GIVE_WAY_ITERATIONS", 10**12)
+        monkeypatch.setattr(pacing, "GIVE_WAY_S", 60.0)
         request = Request(account_id=ALICE, sort=[BY_SIZE])
         with (
-            patch.object(time_slicing, "READ_SLICE_S", 0.0),
+            patch.object(pacing, "TIME_SLICE_S", 0.0),
             pytest.raises(grpc.aio.AioRpcError) as caught,
         ):
             await calls.messages.SearchMessages(request, timeout=1.0)

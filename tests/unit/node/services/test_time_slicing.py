@@ -3,62 +3,26 @@
 from __future__ import annotations
 
 import asyncio
-from collections import Counter
-from types import SimpleNamespace
+import math
 
 import pytest
-from tests.unit.node.services.test_node import ALICE, BOB, MAIL, delivery, item, start_fake_node
+from tests.unit.node.services.test_node import (
+    ALICE,
+    BOB,
+    MAIL,
+    FakeNode,
+    delivery,
+    item,
+    request_id,
+    start_fake_node,
+)
 
+from mailraft.common import pacing
 from mailraft.node.services import time_slicing
-from mailraft.v1 import batch_pb2, delivery_pb2
+from mailraft.node.services.base import HandlerCall
+from mailraft.node.services.reading import messages
+from mailraft.v1 import batch_pb2, delivery_pb2, message_service_pb2
 from mailraft.wire.fairness.account_shares import current_account
-from virtual_time import run_in_virtual_time
-
-
-async def test_a_call_runs_until_its_time_slice_expires(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A call yields to the event loop only after its time slice has expired."""
-    other_work_ran = asyncio.Event()
-    monkeypatch.setattr(time_slicing, "CALL_SLICE_S", 60.0)
-    step = time_slicing.CallTimeSlice()
-    asyncio.get_running_loop().call_soon(other_work_ran.set)
-    await step.yield_if_expired()
-    assert not other_work_ran.is_set()
-    monkeypatch.setattr(time_slicing, "CALL_SLICE_S", 0.0)
-    await time_slicing.CallTimeSlice().yield_if_expired()
-    assert other_work_ran.is_set()
-
-
-async def test_time_slices_of_several_calls_alternate(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Waiting calls get time slices in round-robin order, one per event loop iteration."""
-    monkeypatch.setattr(time_slicing, "CALL_SLICE_S", 0.0)
-    ran: list[tuple[int, int]] = []
-    iteration = 0
-
-    async def work(call: int) -> None:
-        step = time_slicing.CallTimeSlice()
-        for _ in range(5):
-            await step.yield_if_expired()
-            ran.append((iteration, call))
-
-    tasks = [asyncio.create_task(work(call)) for call in range(3)]
-    while not all(each.done() for each in tasks):
-        await asyncio.sleep(0)
-        iteration += 1
-    assert [call for _, call in ran] == [0, 1, 2] * 5
-    assert len({iteration for iteration, _ in ran}) == len(ran)
-
-
-async def test_a_cancelled_call_does_not_block_the_queue(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A call that is cancelled while it waits for a time slice does not block other calls."""
-    monkeypatch.setattr(time_slicing, "CALL_SLICE_S", 0.0)
-    cancelled, remaining = (
-        asyncio.create_task(time_slicing.CallTimeSlice().yield_if_expired()) for _ in "12"
-    )
-    await asyncio.sleep(0)
-    cancelled.cancel()
-    async with asyncio.timeout(5):
-        await remaining
-    assert cancelled.cancelled()
 
 
 @pytest.mark.parametrize("batched", [False, True])
@@ -67,18 +31,18 @@ async def test_a_call_with_many_messages_yields_between_them(
 ) -> None:
     """Appends, deliveries and batches check their time slice for each message."""
     count, checks = 20, 0
-    real = time_slicing.CallTimeSlice.yield_if_expired
+    real = pacing.Pacer.checkpoint
 
-    async def counted(step: time_slicing.CallTimeSlice) -> None:
+    async def counted(step: pacing.Pacer) -> None:
         nonlocal checks
         checks += 1
         await real(step)
 
-    monkeypatch.setattr(time_slicing, "CALL_SLICE_S", 0.0)
+    monkeypatch.setattr(pacing, "TIME_SLICE_S", 0.0)
     async with start_fake_node() as (_, calls):
         await calls.create(ALICE)
         await calls.create(BOB)
-        monkeypatch.setattr(time_slicing.CallTimeSlice, "yield_if_expired", counted)
+        monkeypatch.setattr(pacing.Pacer, "checkpoint", counted)
         deliveries = [delivery(MAIL, ALICE, BOB) for _ in range(count)]
         if batched:
             request = batch_pb2.ExecuteRequest()
@@ -94,90 +58,57 @@ async def test_a_call_with_many_messages_yields_between_them(
         assert checks >= 2 * count
 
 
-class SaturatedNode:
-    """Runs reads on a virtual clock, which only advances by the work that is simulated."""
+async def test_a_read_starts_at_once_unless_its_account_has_others_waiting():
+    """A short search waits for no other account's scans, and cannot overtake its own account's."""
+    scheduler = time_slicing.ReadScheduler()
+    started = []
 
-    def __init__(self, monkeypatch):
-        self.loop = asyncio.get_running_loop()
-        self.used_s = Counter()
-        monkeypatch.setattr(time_slicing, "time", SimpleNamespace(monotonic=self.loop.time))
-        self.scheduler = time_slicing.ReadScheduler()
-        self.call = SimpleNamespace(deadline_s=1e6, node=SimpleNamespace(now_s=self.loop.time))
-
-    @property
-    def now_s(self):
-        return self.loop.time()
-
-    def work(self, name, duration_s):
-        self.loop.advance(duration_s)
-        self.used_s[name] += duration_s
-
-    async def read(self, account, slices, slice_s):
-        def scan():
-            for _ in range(slices - 1):
-                self.work(account, slice_s)
-                yield None
-            self.work(account, slice_s)
-
+    async def start_read(account, *, is_first=True):
         current_account.set(account)
-        await self.scheduler.wait_for_slice(self.call)
-        await self.scheduler.run(scan(), SimpleNamespace(pin=lambda: None), self.call)
+        await scheduler.wait_for_slice(HandlerCall(FakeNode(), math.inf), is_first=is_first)
+        started.append((account, is_first))
 
-    async def keep_reading(self, *arguments):
-        while True:
-            await self.read(*arguments)
-            await asyncio.sleep(0)
-
-    async def run_beside(self, reads, iteration_s, duration_s):
-        """Do other work in each iteration of the loop, and return the longest iteration."""
-        tasks = [asyncio.create_task(each) for each in reads]
-        longest_s = 0.0
-        while self.now_s < duration_s:
-            started_s = self.now_s
-            self.work("other", iteration_s)
-            await asyncio.sleep(0)
-            longest_s = max(longest_s, self.now_s - started_s)
-        for each in tasks:
-            each.cancel()
-        return longest_s
+    await asyncio.gather(
+        start_read("busy", is_first=False), start_read("busy"), start_read("quiet")
+    )
+    assert started == [("quiet", True), ("busy", False), ("busy", True)]
 
 
-@pytest.mark.parametrize("iteration_s", [0.001, 0.03])
-@pytest.mark.parametrize(("slices", "slice_s"), [(1, 0.002), (50, 0.01)])
-def test_reads_get_their_share_of_a_saturated_loop(monkeypatch, iteration_s, slices, slice_s):
-    """Reads neither starve nor take over, however long the iterations of the loop are."""
+@pytest.mark.parametrize("selector", ["ids", "uid_set"])
+@pytest.mark.parametrize(
+    "options", [{}, {"body_page_bytes": 100_000}, {"include_imap_summaries": True}], ids=str
+)
+async def test_a_page_of_messages_pauses_and_shows_one_state(selector, options, monkeypatch):
+    """BatchGetMessages gives way between its chunks, and ignores the writes during the pauses."""
+    monkeypatch.setattr(messages, "_CHUNK_MESSAGES", 2)
+    monkeypatch.setattr(messages, "_CHUNK_UIDS", 2)
+    async with start_fake_node() as (_, calls):
+        await calls.create(ALICE)
+        stored = [each for [each] in await calls.deliver(*(delivery(MAIL, ALICE) for _ in "12345"))]
+        ids = [each.message_id for each in stored]
+        request = message_service_pb2.BatchGetMessagesRequest(account_id=ALICE, **options)
+        if selector == "ids":
+            request.messages.ids.ids.extend(ids)
+        else:
+            [membership] = stored[0].memberships
+            request.messages.uid_set.mailbox_id = membership.mailbox_id
+            request.messages.uid_set.uid_validity = membership.uid_validity
+            request.messages.uid_set.ranges.extend([1, 3, 4, 9])
+        before = await calls.messages.BatchGetMessages(request)
+        keywords = []
 
-    async def run():
-        node = SaturatedNode(monkeypatch)
-        reads = [node.keep_reading(f"user{number}", slices, slice_s) for number in range(200)]
-        longest_s = await node.run_beside(reads, iteration_s, 5)
-        return node.used_s, longest_s
+        async def write_instead(_):
+            keywords.append(f"k{len(keywords)}")
+            change = message_service_pb2.ModifyKeywordsRequest(account_id=ALICE, add=keywords)
+            change.request_id = request_id()
+            change.messages.ids.ids.extend(ids)
+            await calls.messages.ModifyKeywords(change)
 
-    used_s, longest_s = run_in_virtual_time(run())
-    assert 0.25 <= 1 - used_s["other"] / used_s.total() <= 0.55
-    assert longest_s < 0.15
-    assert all(used_s[f"user{number}"] for number in range(100))
-
-
-@pytest.mark.parametrize("count", [1, 8])
-def test_a_short_read_does_not_wait_for_the_scans_of_another_account(monkeypatch, count):
-    """Its first slice starts at once, although the scans have used up the share of all reads."""
-
-    async def run():
-        node = SaturatedNode(monkeypatch)
-        waits_s = []
-
-        async def read_now_and_then():
-            while True:
-                await asyncio.sleep(0.097)
-                started_s = node.now_s
-                await node.read("quiet", 1, 0.001)
-                waits_s.append(node.now_s - started_s - 0.001)
-
-        scans = [node.keep_reading("busy", 50, 0.01) for _ in range(count)]
-        await node.run_beside([*scans, read_now_and_then()], 0.001, 3)
-        return waits_s
-
-    waits_s = run_in_virtual_time(run())
-    assert len(waits_s) > 20
-    assert max(waits_s[1:]) == pytest.approx(0, abs=1e-6)
+        monkeypatch.setattr(pacing.Pacer, "is_expired", lambda _: True)
+        monkeypatch.setattr(pacing.Pacer, "wait_for_turn", write_instead)
+        page = await calls.messages.BatchGetMessages(request)
+    assert len(keywords) >= 2
+    assert [each.id for each in page.messages] == ids
+    assert page.state == before.state
+    assert page.messages == before.messages
+    assert page.bodies == before.bodies
