@@ -1,4 +1,4 @@
-"""Makes long requests give way to the others on the event loop of a gateway or a node.
+"""Makes long requests yield to the others on the event loop of a gateway or a node.
 
 A short request needs tens of iterations of the event loop, and would wait for every long request in
 each of them. Long requests therefore run in time slices, for which they wait in one queue. The
@@ -21,9 +21,9 @@ T = TypeVar("T")
 
 TIME_SLICE_S = 0.001
 # Between two slices, a short request can take this many steps. An idle iteration takes about 2 µs.
-GIVE_WAY_ITERATIONS: Final = 16
+YIELD_ITERATIONS: Final = 16
 # Other work may take this long between two slices. Long requests get as much as it takes beyond.
-GIVE_WAY_S: Final = 0.002
+YIELD_S: Final = 0.002
 # A leader that is silent for too long is replaced, so this limits the slices of one iteration.
 ROUND_MAX_S: Final = 0.05
 STRETCH_MAX: Final = 10  # If few requests are waiting, their slices can be this many times longer.
@@ -44,7 +44,7 @@ class Pacer:
         return time.monotonic() >= self._end_s
 
     async def checkpoint(self, *, is_long: bool = False) -> None:
-        """Give way to other requests if the time slice is used up, and otherwise return at once.
+        """Yield to other requests if the time slice is used up, and otherwise return at once.
 
         A request counts as long once it has computed for a whole slice. One that consists of many
         shorter steps between its I/O has to pass `is_long`.
@@ -146,14 +146,14 @@ class _SliceQueue:
         if not self._is_running:
             self._is_running = True
             self._other_work_start_s = time.thread_time()
-            self._give_way()
+            self._yield_to_others()
         return turn
 
-    def _give_way(self) -> None:
+    def _yield_to_others(self) -> None:
         # Threads pass on RPCs and disk reads. The event loop releases the GIL too briefly for them.
         time.sleep(0)
-        until_s = time.monotonic() + GIVE_WAY_S
-        asyncio.get_running_loop().call_soon(self._count_down, GIVE_WAY_ITERATIONS, until_s)
+        until_s = time.monotonic() + YIELD_S
+        asyncio.get_running_loop().call_soon(self._count_down, YIELD_ITERATIONS, until_s)
 
     def _count_down(self, iterations: int, until_s: float) -> None:
         if iterations and time.monotonic() < until_s:
@@ -163,7 +163,7 @@ class _SliceQueue:
 
     def _grant_round(self) -> None:
         now_s = time.thread_time()
-        excess_s = max(now_s - self._other_work_start_s - GIVE_WAY_S, 0.0)
+        excess_s = max(now_s - self._other_work_start_s - YIELD_S, 0.0)
         self._other_work_start_s = now_s
         typical_s = max(self._typical_slice_s, _TYPICAL_SLICE_MIN_S)
         slices = 1 + int(min(excess_s, ROUND_MAX_S) / typical_s)
@@ -193,7 +193,7 @@ class _SliceQueue:
         self._typical_slice_s += (duration_s / slices - self._typical_slice_s) / 4
         self._is_running = bool(self.turns)
         if self._is_running:
-            self._give_way()
+            self._yield_to_others()
 
 
 _TASK_SLICES = WeakKeyDictionary[asyncio.Task[Any], _TaskSlice]()
@@ -213,7 +213,7 @@ def has_waiting_requests() -> bool:
 
 
 async def iterate_paced(items: Iterable[T]) -> AsyncIterator[T]:
-    """Iterate over the items, and give way to other requests after each time slice."""
+    """Iterate over the items, and yield to other requests after each time slice."""
     pacer = Pacer()
     for item in items:
         yield item

@@ -1,4 +1,4 @@
-"""A thread pool whose threads the accounts get in turn, and which give way to the event loop."""
+"""A thread pool whose threads the accounts get in turn, and which yield to the event loop."""
 
 from __future__ import annotations
 

@@ -149,7 +149,7 @@ class _MessagePageReader:
                 del rows[count:]
         await self._add_messages(rows)
 
-    async def _give_way(self) -> None:
+    async def _yield_to_others(self) -> None:
         """Pause between two chunks. After any other await, the view must no longer be read."""
         if self._call.step.is_expired():
             self._view.pin()
@@ -160,7 +160,7 @@ class _MessagePageReader:
         for row in rows:
             collected.append(row)
             if not len(collected) % _CHUNK_MESSAGES:
-                await self._give_way()
+                await self._yield_to_others()
         return collected
 
     def _find_by_ids(self, ids: Sequence[str]) -> Iterator[record_pb2.MessageRecord | None]:
@@ -199,7 +199,7 @@ class _MessagePageReader:
             if not self.next_position or len(matches) == page_size:
                 return matches
             first = self.next_position
-            await self._give_way()
+            await self._yield_to_others()
 
     async def _add_bodies(self, matches: Iterable[IndexedRecord]) -> list[IndexedMessage]:
         """Add the bodies of as many messages as one page may hold, and return those messages."""
@@ -220,7 +220,7 @@ class _MessagePageReader:
                 located[index] = queries.locate_body(self._view, record)
             rows.append((index, message))
             if not len(rows) % _CHUNK_MESSAGES:
-                await self._give_way()
+                await self._yield_to_others()
         bodies = PageBodyReader(self._snapshot.replica, self._request, self._call)
         await bodies.add_to(self.response, list(located.values()))
         if len(self.response.bodies) == len(located):
@@ -257,7 +257,7 @@ class _MessagePageReader:
                 self.next_position = index
                 break
             if not count % _CHUNK_MESSAGES:
-                await self._give_way()
+                await self._yield_to_others()
         del self.response.bodies[len(messages) :]
 
 

@@ -1,4 +1,4 @@
-"""Tests that long requests give way to short ones, take turns, and still get their share."""
+"""Tests that long requests yield to short ones, take turns, and still get their share."""
 
 import asyncio
 import functools

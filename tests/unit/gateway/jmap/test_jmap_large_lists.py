@@ -92,7 +92,7 @@ async def test_missing_and_malformed_ids_do_not_displace_others(site, user, monk
     assert page.not_found_ids == ["malformed", "Mvvvv"]
 
 
-async def test_a_long_request_gives_way_between_its_emails(site, user, monkeypatch):
+async def test_a_long_request_yields_between_its_emails(site, user, monkeypatch):
     """No more than one Email is described, parsed or changed without a checkpoint."""
     await site.store.append(user.name, MESSAGES)
     ids = (await user.call("Email/query"))["ids"]

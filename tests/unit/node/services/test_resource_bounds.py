@@ -151,8 +151,8 @@ async def test_a_search_that_takes_too_long_ends_at_its_deadline(
     """A sorted search that cannot finish in time fails with DEADLINE_EXCEEDED."""
     async with start_fake_node() as (_, calls):
         await create_sample_account(calls)
-        monkeypatch.setattr(pacing, "GIVE_WAY_ITERATIONS", 10**12)
-        monkeypatch.setattr(pacing, "GIVE_WAY_S", 60.0)
+        monkeypatch.setattr(pacing, "YIELD_ITERATIONS", 10**12)
+        monkeypatch.setattr(pacing, "YIELD_S", 60.0)
         request = Request(account_id=ALICE, sort=[BY_SIZE])
         with (
             patch.object(pacing, "TIME_SLICE_S", 0.0),

@@ -79,7 +79,7 @@ async def test_a_read_starts_at_once_unless_its_account_has_others_waiting():
     "options", [{}, {"body_page_bytes": 100_000}, {"include_imap_summaries": True}], ids=str
 )
 async def test_a_page_of_messages_pauses_and_shows_one_state(selector, options, monkeypatch):
-    """BatchGetMessages gives way between its chunks, and ignores the writes during the pauses."""
+    """BatchGetMessages yields between its chunks, and ignores the writes during the pauses."""
     monkeypatch.setattr(messages, "_CHUNK_MESSAGES", 2)
     monkeypatch.setattr(messages, "_CHUNK_UIDS", 2)
     async with start_fake_node() as (_, calls):

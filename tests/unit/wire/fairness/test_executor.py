@@ -113,7 +113,7 @@ async def test_new_passwords_are_hashed_in_turns(monkeypatch):
     assert order.index("secret of quiet") < 20
 
 
-async def test_a_thread_gives_way_to_the_event_loop():
+async def test_a_thread_yields_to_the_event_loop():
     """It has a lower priority, and the switch interval is short until the last function ends."""
     usual_s = sys.getswitchinterval()
     released = threading.Event()
