@@ -135,7 +135,7 @@ class BatchHandler:
         async def work() -> None:
             try:
                 while pending:
-                    await call.step.yield_if_expired()
+                    await call.step.checkpoint()
                     await run_slice()
             finally:
                 pending.clear()  # If the call was cancelled, no further worker may start.
@@ -153,7 +153,7 @@ class BatchHandler:
             await work()
 
     async def _write(self, item: _BatchItem, call: HandlerCall) -> None:
-        await call.step.yield_if_expired()
+        await call.step.checkpoint()
         if item.caller is not None:  # No two writes of a batch share a task.
             call_origin.adopt_item_caller(item.caller)
         await self._run(item, call)
@@ -183,7 +183,7 @@ class BatchHandler:
         except Exception as error:  # noqa: BLE001 - a bug must not fail the rest of the batch
             outcomes = [error] * len(items)
         for item, outcome in zip(items, outcomes, strict=True):
-            await call.step.yield_if_expired()
+            await call.step.checkpoint()
             if isinstance(outcome, Exception):
                 _set_error(item, to_error(outcome, method.descriptor.full_name))
             else:
