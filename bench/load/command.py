@@ -19,6 +19,8 @@ from bench.harness import READY_DEADLINE_S
 from mailraft.cluster.local.cluster import LocalCluster, LocalOptions
 
 STOP_DEADLINE_S = 20.0
+# Logins and sent mail need the gateway.
+CLUSTER_OPTIONS = LocalOptions(nodes=3, shards=3, grpc=True)
 
 
 class LoadBenchmarkError(Exception):
@@ -82,8 +84,8 @@ async def _stop(process: asyncio.subprocess.Process) -> None:
 
 @asynccontextmanager
 async def start_cluster(directory: Path) -> AsyncIterator[LocalCluster]:
-    """Start three nodes, a router, and the gateway that logins and sent mail need."""
-    async with LocalCluster(directory, LocalOptions(nodes=3, shards=3, grpc=True)) as cluster:
+    """Start three nodes, a router and a gateway."""
+    async with LocalCluster(directory, CLUSTER_OPTIONS) as cluster:
         await cluster.wait_ready(READY_DEADLINE_S)
         yield cluster
 

@@ -4,15 +4,17 @@ from __future__ import annotations
 
 import asyncio
 import shutil
+import time
 from pathlib import Path
 from typing import Any
 from unittest import mock
 
 import pytest
 from bench import figures
-from bench.load import events, run
+from bench.load import command, events, run
 from bench.load.events import ClusterEvent
-from bench.load.overload import HEADINGS, OverloadStep, format_summary
+from bench.load.intervals import IntervalLoad, LoadInterval
+from bench.load.overload import OverloadRound, OverloadSeries, OverloadStep, format_report
 from bench.load.report import RECORDED_REQUESTS, LoadBenchmarkReport
 from bench.load.resources import GENERATOR, ResourceSample
 from bench.publish import pages
@@ -21,16 +23,17 @@ from bench.publish.tables import CONDITIONS_LABEL, RecordedResult
 from mailraft.cluster.loadtest.plan import LoadPlan
 from mailraft.cluster.loadtest.result import LoadTestResult
 from mailraft.cluster.loadtest.statistics import RequestSample, SampleBatch
+from mailraft.wire import errors
+from virtual_time import in_virtual_time
 
 
-def build_result(successful: int, rejected: int = 0, dropped: int = 0, lost: int = 0) -> Any:
-    """Return the result of a load test of 240 s with the given numbers of calls per second."""
+def build_result(successful: int, lost: int = 0) -> Any:
+    """Return the result of a load test of 240 s with the given number of calls per second."""
     result = LoadTestResult(LoadPlan(), unchecked_processes=0)
     result.mail.lost = lost
     for second in range(1, 241):
         samples = [RequestSample("read", 900 if second == 1 else 10, 0, "")] * successful
-        samples += [RequestSample("read", 1, 0, "OVERLOADED")] * rejected
-        result.statistics.add(SampleBatch(samples, dropped=dropped))
+        result.statistics.add(SampleBatch(samples))
         result.statistics.end_interval(second, 1, users=4)
     return result.to_json()
 
@@ -113,26 +116,72 @@ async def test_events_follow_the_limit_that_is_nearer(monkeypatch, requests_per_
     assert started_s == starts_s
 
 
+def build_step(successful: int, rejected: int = 0) -> OverloadStep:
+    """Return one second that was to offer twice a capacity of 10 calls per second."""
+    samples = [RequestSample("read", 10, 0, "")] * successful
+    samples += [RequestSample("read", 1, 0, "OVERLOADED")] * rejected
+    interval = LoadInterval(0, 1, len(samples), samples)
+    return OverloadStep(2, [OverloadRound(20, 10, interval)])
+
+
 def test_rejections_are_expected_under_overload() -> None:
     """A step passes with rejected calls, which have no part in its latencies."""
-    step = OverloadStep(2, 10, 240, build_result(8, rejected=12))
+    step = build_step(8, rejected=12)
     assert not step.list_problems()
-    assert step.format_row() == ["2 ×", "20", "8", "12", "0", "10", "10", "10"]
+    assert step.format_row() == ["2 ×", "20", "8", "0.80 (0.80–0.80)", "12", "0", "10", "10", "10"]
 
 
 @pytest.mark.parametrize(
-    ("counts", "expected"),
-    [
-        ({"successful": 5, "rejected": 15}, "collapsed to 5/s"),
-        ({"successful": 10, "rejected": 8, "dropped": 2}, "offered only 18 of 20"),
-        ({"successful": 10}, "offered only 10 of 20"),
-        ({"successful": 10, "rejected": 10, "lost": 1}, "lost messages: 1"),
-    ],
+    ("successful", "rejected", "expected"),
+    [(5, 15, "collapsed to 0.50"), (10, 8, "offered only 18 of 20")],
 )
-def test_overload_verdict(counts: dict[str, int], expected: str) -> None:
-    """A step fails after a collapse, with a slow generator, and with lost mail."""
-    [problem] = OverloadStep(2, 10, 240, build_result(**counts)).list_problems()
+def test_overload_verdict(successful: int, rejected: int, expected: str) -> None:
+    """A step fails after a collapse, and with a slow generator."""
+    [problem] = build_step(successful, rejected).list_problems()
     assert expected in problem
+
+
+def build_series(workload: mock.Mock, read: Any) -> OverloadSeries:
+    """Return a series whose only request is a call of `read`."""
+    workload.plan = LoadPlan(mix={"read": 1})
+    workload.requests = {"read": read}
+    return OverloadSeries(IntervalLoad(workload), seconds=4, deadline_s=2)
+
+
+@in_virtual_time
+async def test_a_drifting_core_does_not_decide_the_share() -> None:
+    """A server that refuses the excess at no cost keeps its whole capacity in each round."""
+    workload = mock.Mock()
+    free_s = 0.0
+
+    async def read() -> int:
+        """Serve 100 calls per second at first, and one less with each second."""
+        nonlocal free_s
+        now_s = time.monotonic()
+        start_s = max(free_s, now_s)
+        if start_s - now_s > workload.deadline_s / 2:
+            raise errors.OverloadedError
+        free_s = start_s + 1 / (100 - start_s)
+        await asyncio.sleep(free_s - now_s)
+        return 0
+
+    [step] = await build_series(workload, read).measure([2], rounds=2)
+    first, second = step.rounds
+    assert second.capacity_per_s < 0.9 * first.capacity_per_s
+    assert [first.share, second.share] == pytest.approx([1, 1], abs=0.03)
+    assert not step.list_problems()
+
+
+@in_virtual_time
+async def test_a_capacity_with_failed_calls_is_rejected() -> None:
+    """It would be too low, and every share too high."""
+
+    async def read() -> int:
+        await asyncio.sleep(2)
+        raise errors.OverloadedError
+
+    with pytest.raises(command.LoadBenchmarkError, match="OVERLOADED"):
+        await build_series(mock.Mock(), read).measure([2], rounds=1)
 
 
 @pytest.mark.slow
@@ -142,10 +191,9 @@ def test_reports_can_be_published(tmp_path: Path, monkeypatch: pytest.MonkeyPatc
 
     shutil.copytree(figures.RESULTS, tmp_path, dirs_exist_ok=True)
     monkeypatch.setattr(figures, "RESULTS", tmp_path)
-    row = OverloadStep(2, 10, 240, build_result(8, rejected=12)).format_row()
     reports = {
         "load": build_report().format_lines(),
-        "overload": [format_summary(10, 240, 2), "", *figures.table(HEADINGS, [row])],
+        "overload": format_report([build_step(8, rejected=12)], 2),
     }
     for name, lines in reports.items():
         heading = [figures.format_provenance(name), f"{CONDITIONS_LABEL}: 0.", ""]
