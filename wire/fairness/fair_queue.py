@@ -29,7 +29,6 @@ from mailraft.wire.fairness.queue_trend import QueueTrend
 from mailraft.wire.fairness.seat_limit import PROBE_MIN_S, Baseline, SeatLimit
 from mailraft.wire.fairness.usage import CallTotals, DecayingCount, UsageLedger, process_usage
 
-BULKHEAD_SEATS: Final = 64
 BULKHEAD_SEATS_MIN: Final = 32
 # The calls in service may delay each other by this fraction of their time, up to the maximum.
 BULKHEAD_DELAY_FRACTION: Final = 1 / 8
@@ -38,7 +37,6 @@ BULKHEAD_DELAY_MAX_S: Final = 1.0
 # A caller or an account is quiet if another has this many times as many calls.
 QUIET_RATIO: Final = 8
 QUIET_S: Final = 5.0  # It is protected for this long after each of its calls.
-BUSY_S: Final = 1.0  # A caller that was busy this recently is only between two bursts.
 BUSY_SEATS_MIN: Final = 6
 BUSY_DELAY_S: Final = 0.002
 # A smaller share is normal for the most active account of a service.
@@ -79,7 +77,7 @@ class _Flow:
 
     def has_capacity(self, now_s: float) -> bool:
         if self.limit is None:
-            self.limit = SeatLimit(BUSY_SEATS_MIN, BUSY_SEATS_MIN, now_s)
+            self.limit = SeatLimit(BUSY_SEATS_MIN, now_s)
         return self.limit.has_capacity(self.running, now_s)
 
 
@@ -115,7 +113,7 @@ class _Bulkhead:
         self.duration_s = 0.0  # This is a moving average of the successful calls.
         self.demand = 0
         self.running = 0
-        self.limit = SeatLimit(BULKHEAD_SEATS, BULKHEAD_SEATS_MIN, now_s)
+        self.limit = SeatLimit(BULKHEAD_SEATS_MIN, now_s)
         self.baselines: dict[str, Baseline] = {}
 
     def find_baseline(self, kind: str) -> Baseline:
@@ -138,7 +136,6 @@ class _Backlog:
         "misses_until_s",
         "overloaded_until_s",
         "starts",
-        "trend",
     )
 
     def __init__(self) -> None:
@@ -149,7 +146,6 @@ class _Backlog:
         self.misses_until_s = -math.inf
         self.overloaded_until_s = -math.inf
         self.starts = DecayingCount()
-        self.trend = QueueTrend()
 
     def estimate_wait_s(self, account: _Flow, now_s: float) -> float:
         """Return the time that the calls need whose turn comes before an account's next one."""
@@ -163,7 +159,6 @@ class _Caller(_Flow):
     __slots__ = (
         "accounts",
         "backlogs",
-        "busy_s",
         "is_relay",
         "overloaded_until_s",
         "read_trend",
@@ -180,7 +175,6 @@ class _Caller(_Flow):
         self.turns: OrderedDict[_Bulkhead, _Backlog] = OrderedDict()  # These have waiting calls.
         self.read_trend = QueueTrend()  # This describes the calls that have not been read yet.
         self.rivals = _Rivals()
-        self.busy_s = -math.inf
         self.is_relay = False
         self.overloaded_until_s = -math.inf
 
@@ -392,10 +386,6 @@ class FairQueue:
         if account.name and caller.rivals.is_quiet(account):
             caller.rivals.protect(account, now_s)
         if not self._rivals.is_quiet(caller):
-            if caller.demand >= QUIET_RATIO:
-                caller.busy_s = now_s
-            return False
-        if now_s - caller.busy_s < BUSY_S:
             return False
         if account.name:
             self._rivals.protect(caller, now_s)
@@ -429,7 +419,6 @@ class FairQueue:
         if backlog := seat.caller.backlogs.get(seat.bulkhead):
             backlog.starts.add(1.0, now_s)
             backlog.last_wait_s = now_s - seat.arrival_s
-            backlog.trend.record_wait(backlog.last_wait_s, seat.budget_s, backlog.count)
         for each in (seat.bulkhead, seat.caller, seat.account):
             if each.limit is not None:
                 each.limit.record_start(each.running, now_s)
@@ -441,10 +430,9 @@ class FairQueue:
         caller = seat.caller
         backlog = caller.find_backlog(seat.bulkhead)
         is_overloaded = now_s < backlog.overloaded_until_s
-        is_lasting = is_overloaded or backlog.trend.is_growing(backlog.count)
-        if is_lasting or backlog.last_wait_s > STANDING_WAIT_FRACTION * seat.budget_s:
+        if is_overloaded or backlog.last_wait_s > STANDING_WAIT_FRACTION * seat.budget_s:
             wait_s = backlog.estimate_wait_s(seat.account, now_s)
-            fraction = OVERLOADED_WAIT_FRACTION if is_lasting else WAIT_FRACTION
+            fraction = OVERLOADED_WAIT_FRACTION if is_overloaded else WAIT_FRACTION
             if wait_s > fraction * seat.budget_s:
                 raise self._refuse(seat, backlog, wait_s)
         loop = asyncio.get_running_loop()
@@ -488,7 +476,6 @@ class FairQueue:
         if not waiting:
             del backlog.by_account[seat.account]
         if not backlog.count:
-            backlog.trend = QueueTrend()
             del caller.turns[seat.bulkhead]
         if not caller.turns:
             del self._turns[caller]

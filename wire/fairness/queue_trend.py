@@ -1,4 +1,4 @@
-"""Tells a lasting overload from a burst, before any call has missed its deadline.
+"""Tells a lasting overload from a burst of unread calls, before any has missed its deadline.
 
 Waiting for the first missed deadlines is too late. Hundreds of calls then expire together, and
 refusing those takes so long that the calls in service miss their deadlines too.
@@ -25,7 +25,7 @@ class QueueTrend:
 
     def record_wait(self, wait_s: float, budget_s: float, length: int) -> None:
         """Record that a call with the time `budget_s` has left the queue after `wait_s`."""
-        # A short wait does not end the observation, because the accounts' waits differ.
+        # A short wait does not end the observation, because mail is read in a queue of its own.
         if length <= self._noted_length / 2:
             is_long = wait_s > LONG_WAIT_FRACTION * budget_s
             self._noted_length = max(length, 1) if is_long else math.inf

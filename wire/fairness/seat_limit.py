@@ -55,8 +55,8 @@ class SeatLimit:
         "seats",
     )
 
-    def __init__(self, seats: int, seats_min: int, now_s: float) -> None:
-        self.seats = seats
+    def __init__(self, seats_min: int, now_s: float) -> None:
+        self.seats = seats_min
         self._seats_min = seats_min
         self._last_start_s = now_s
         self._probe_s = PROBE_MIN_S
@@ -103,9 +103,12 @@ class SeatLimit:
             self.seats = min(self.seats, wanted)
             return
         in_use = max(running, self.seats)
+        # The first calls of a round do not see the queue that the later ones cause, so the delay
+        # shows a round late. With doubling, the calls in service would expire by then.
+        change_max = in_use / 2
         if self._slack_s > self._target_s / 2:
-            change = in_use  # The calls wait for the network, or are stuck.
-        self.seats = in_use + min(in_use, math.ceil(change))
+            change = change_max  # The calls wait for the network, or are stuck.
+        self.seats = in_use + math.ceil(min(change, change_max))
 
     def _begin_round(self, now_s: float) -> None:
         self._round_start_s = now_s

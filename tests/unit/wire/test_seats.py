@@ -150,7 +150,7 @@ async def settle():
 @pytest.fixture
 async def server(monkeypatch):
     """Yield a server with one seat per bulkhead, and check that its calls release everything."""
-    monkeypatch.setattr(fair_queue, "BULKHEAD_SEATS", 1)
+    monkeypatch.setattr(fair_queue, "BULKHEAD_SEATS_MIN", 1)
     for name in ("PROBE_MIN_S", "PROBE_MAX_S", "ROUND_MIN_S"):
         monkeypatch.setattr(seat_limit, name, 3_600)
     monkeypatch.setattr(receiving, "SLOW_S", math.inf)
@@ -461,6 +461,17 @@ async def test_a_call_that_has_waited_releases_its_memory(server):
     server.released.set()
     await asyncio.gather(*server.tasks)
     assert call_memory.QUEUED.used_bytes == used_bytes
+
+
+async def test_a_short_queue_does_not_need_the_memory_of_the_long_ones(server):
+    """A caller with few waiting calls must not be refused because others have filled the pool."""
+    await server.call(Context())
+    contexts = [Context() for _ in range(admission.SHORT_QUEUE_MAX + 1)]
+    with limit_memory("queued_requests"):
+        for context in contexts:
+            await server.call(context)
+    statuses = [each.status for each in contexts]
+    assert statuses == [None] * admission.SHORT_QUEUE_MAX + [grpc.StatusCode.RESOURCE_EXHAUSTED]
 
 
 async def test_calls_that_arrive_together_count_before_their_tasks_start(server, monkeypatch):

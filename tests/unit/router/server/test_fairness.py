@@ -75,7 +75,7 @@ async def router(
     monkeypatch: pytest.MonkeyPatch,
 ) -> AsyncIterator[FullRouter]:
     """Yield a router with few seats, in front of three shards of which 0 and 2 share a leader."""
-    monkeypatch.setattr(fair_queue, "BULKHEAD_SEATS", SEATS)
+    monkeypatch.setattr(fair_queue, "BULKHEAD_SEATS_MIN", SEATS)
     # On a slow machine, the limit would otherwise add seats during a test.
     for name in ("PROBE_MIN_S", "PROBE_MAX_S", "ROUND_MIN_S"):
         monkeypatch.setattr(seat_limit, name, 3_600)

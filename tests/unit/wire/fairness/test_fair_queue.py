@@ -25,6 +25,7 @@ class Server:
         self.now = asyncio.get_running_loop().time
         self.queue = FairQueue(now=self.now)
         self.link_s = link_s
+        self.service_s = 1 / CAPACITY
         self.stuck = set()
         self.outcomes = defaultdict(list)
         self._free_s = Counter()
@@ -42,7 +43,7 @@ class Server:
             ):
                 if account in self.stuck:
                     await asyncio.Event().wait()
-                self._free_s[bulkhead] = max(self._free_s[bulkhead], self.now()) + 1 / CAPACITY
+                self._free_s[bulkhead] = max(self._free_s[bulkhead], self.now()) + self.service_s
                 await asyncio.sleep(self._free_s[bulkhead] - self.now() + self.link_s)
         except errors.OverloadedError:
             outcome = "refused"
@@ -122,12 +123,41 @@ def test_an_overload_is_noticed_before_a_call_has_waited_in_vain(factor):
     assert {took_s for _, took_s, _ in refused[: fair_queue.MISSES_MIN]} == {0}
 
 
-def test_a_growing_queue_is_refused_long_before_its_calls_are_late():
-    """The calls that it has accepted until then keep a reserve for their service."""
-    server = simulate(lambda s: s.offer(2 * CAPACITY, "one", ACCOUNTS, 2), 6)
-    outcomes = server.count(("one", "user0"), 1.0, 1.25)
-    assert outcomes["refused"] > 50
-    assert set(server.count(("one", "user0"), 0, 0.7)) == {"ok"}
+def test_unread_refusals_keep_a_caller_overloaded_only_while_they_continue():
+    """Its calls would otherwise pile up again every few seconds, or a later burst be refused."""
+    now_s = 0.0
+    queue = FairQueue(now=lambda: now_s, usage=usage.UsageLedger())
+    seats = [queue.admit("one", "alice", "call", 0.1) for _ in range(fair_queue.MISSES_MIN)]
+    now_s += 0.1
+    for seat in seats:
+        seat.release(succeeded=False)
+    for _ in range(100):
+        now_s += 0.1
+        assert queue.is_overloaded("one")
+        queue.record_unread_refusal("one")
+    now_s += 1
+    assert not queue.is_overloaded("one")
+
+
+def test_one_hasty_call_does_not_make_a_burst_look_like_an_overload():
+    """Its refusal says nothing about the calls that have more time."""
+
+    async def run():
+        server = Server()
+        server.keep_busy(200, "one", ["steady"], 2)
+        await asyncio.sleep(1)
+        assert await server.call("one", ["steady"], 0.01) == "refused"
+        return await asyncio.gather(*(server.call("one", ["steady"], 2) for _ in range(400)))
+
+    assert set(run_in_virtual_time(run())) == {"ok"}
+
+
+def test_an_overloaded_queue_does_not_start_calls_that_would_end_too_late():
+    """They would expire in service, and take the capacity from those that can succeed."""
+    server = simulate(lambda s: s.offer(2 * CAPACITY, "one", ACCOUNTS, 2), 8, link_s=0.5)
+    outcomes = server.count(("one", "user0"), 4, 6)
+    assert not outcomes["expired"]
+    assert outcomes["ok"] >= 0.8 * 2 * CAPACITY
 
 
 @pytest.mark.parametrize(
@@ -188,6 +218,32 @@ def test_a_quiet_caller_does_not_leave_distant_replicas_idle():
     server = simulate(start, 8, link_s=0.1)
     assert server.count(("busy", "user0"), 3, 6)["ok"] >= 0.8 * 3 * CAPACITY
     assert statistics.median(server.list_durations(("quiet", "quiet"), 3)) < 0.2
+
+
+def test_the_first_calls_of_a_burst_do_not_take_the_seats_of_a_busy_caller():
+    """They look like those of a quiet caller, but nobody needs protection afterwards."""
+
+    async def run():
+        server = Server()
+        server.keep_busy(100, "busy", ACCOUNTS, 20)
+        await asyncio.sleep(1)
+        await asyncio.gather(*(server.call("other", ACCOUNTS, 20) for _ in range(40)))
+        await asyncio.sleep(1)
+        return sum(running for running, _ in server.queue.count_calls().values())
+
+    assert run_in_virtual_time(run()) > 90
+
+
+def test_slow_calls_do_not_collect_seats_through_probes():
+    """Probes at a fixed interval would start such calls faster than the server completes them."""
+
+    def start(server):
+        server.service_s = 0.15
+        server.keep_busy(100, "busy", ACCOUNTS, 100)
+        server.offer(1, "quiet", ["quiet"], 100)
+
+    server = simulate(start, 90)
+    assert statistics.median(server.list_durations(("quiet", "quiet"), 40)) < 20 * 0.15
 
 
 @pytest.mark.parametrize(
