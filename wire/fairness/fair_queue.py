@@ -39,6 +39,8 @@ QUIET_RATIO: Final = 8
 QUIET_S: Final = 5.0  # It is protected for this long after each of its calls.
 BUSY_SEATS_MIN: Final = 6
 BUSY_DELAY_S: Final = 0.002
+# A dominant account fills all seats of its caller, so the quiet accounts share this many more.
+QUIET_ACCOUNT_SEATS: Final = 2
 # A smaller share is normal for the most active account of a service.
 DOMINANT_ACCOUNT_SHARE: Final = 1 / 4
 
@@ -75,27 +77,27 @@ class _Flow:
         self.running = 0
         self.limit: SeatLimit | None = None  # It exists while a quiet flow needs protection.
 
-    def has_capacity(self, now_s: float) -> bool:
+    def has_capacity(self, now_s: float, extra_seats: int = 0) -> bool:
         if self.limit is None:
             self.limit = SeatLimit(BUSY_SEATS_MIN, now_s)
-        return self.limit.has_capacity(self.running, now_s)
+        return self.limit.has_capacity(self.running - extra_seats, now_s)
 
 
 class _Rivals:
     """Notices a flow that is much quieter than the busiest of its kind."""
 
-    __slots__ = ("_busiest", "_protected", "protect_until_s")
+    __slots__ = ("_protected", "busiest", "protect_until_s")
 
     def __init__(self) -> None:
-        self._busiest = _Flow("")
+        self.busiest = _Flow("")
         self._protected: _Flow | None = None
         self.protect_until_s = -math.inf
 
     def is_quiet(self, flow: _Flow) -> bool:
         """Compare a flow that has just received a call with the busiest one."""
-        if flow.demand > self._busiest.demand:
-            self._busiest = flow
-        if flow.demand * QUIET_RATIO <= self._busiest.demand:
+        if flow.demand > self.busiest.demand:
+            self.busiest = flow
+        if flow.demand * QUIET_RATIO <= self.busiest.demand:
             return True
         if flow is self._protected and flow.demand >= QUIET_RATIO:
             self.protect_until_s = -math.inf  # Its first calls were the start of a burst.
@@ -183,6 +185,9 @@ class _Caller(_Flow):
         if backlog is None:
             backlog = self.backlogs[bulkhead] = _Backlog()
         return backlog
+
+    def is_dominated_by(self, account: _Flow) -> bool:
+        return account.demand > DOMINANT_ACCOUNT_SHARE * self.demand
 
     def prolong_overload(self, now_s: float) -> None:
         self.overloaded_until_s = max(self.overloaded_until_s, now_s + UNREAD_OVERLOADED_S)
@@ -316,11 +321,17 @@ class FairQueue:
         owner.demand += 1
         flow.demand += 1
         bulkhead.demand += 1
+        # Polling belongs to no account, and nobody waits for it.
+        is_quiet_account = bool(account) and owner.rivals.is_quiet(flow)
+        if is_quiet_account:
+            owner.rivals.protect(flow, now_s)
         seat.is_quiet = self._is_quiet(owner, flow, now_s)
         backlog = owner.backlogs.get(bulkhead)
         if backlog is not None and now_s < backlog.overloaded_until_s and _is_late(seat, now_s):
             raise self._refuse(seat, backlog, bulkhead.duration_s)
-        if seat.is_quiet or self._may_start_at_once(seat, now_s):
+        has_extra_seats = is_quiet_account and owner.is_dominated_by(owner.rivals.busiest)
+        extra_seats = QUIET_ACCOUNT_SEATS if has_extra_seats else 0
+        if seat.is_quiet or self._may_start_at_once(seat, now_s, extra_seats):
             self._start(seat, now_s)
         else:
             self._enqueue(seat, now_s)
@@ -381,34 +392,31 @@ class FairQueue:
     # ---- who may start ---------------------------------------------------------------------------
 
     def _is_quiet(self, caller: _Caller, account: _Flow, now_s: float) -> bool:
-        """Protect a quiet caller or account, and return whether the caller is quiet."""
-        # Polling belongs to no account, and nobody waits for it.
-        if account.name and caller.rivals.is_quiet(account):
-            caller.rivals.protect(account, now_s)
+        """Protect a quiet caller, and return whether it is quiet."""
         if not self._rivals.is_quiet(caller):
             return False
         if account.name:
             self._rivals.protect(caller, now_s)
         return not caller.turns
 
-    def _may_start_at_once(self, seat: Seat, now_s: float) -> bool:
+    def _may_start_at_once(self, seat: Seat, now_s: float, extra_seats: int) -> bool:
         backlog = seat.caller.turns.get(seat.bulkhead)
         return (
             (backlog is None or seat.account not in backlog.by_account)
             and seat.bulkhead.limit.has_capacity(seat.bulkhead.running, now_s)
-            and self._has_caller_capacity(seat.caller, now_s)
+            and self._has_caller_capacity(seat.caller, now_s, extra_seats)
             and self._has_account_capacity(seat.caller, seat.account, now_s)
         )
 
-    def _has_caller_capacity(self, caller: _Caller, now_s: float) -> bool:
+    def _has_caller_capacity(self, caller: _Caller, now_s: float, extra_seats: int = 0) -> bool:
         if now_s < self._rivals.protect_until_s and not caller.is_relay:
-            return caller.has_capacity(now_s)
+            return caller.has_capacity(now_s, extra_seats)
         caller.limit = None
         return True
 
     def _has_account_capacity(self, caller: _Caller, account: _Flow, now_s: float) -> bool:
-        is_dominant = account.demand > DOMINANT_ACCOUNT_SHARE * caller.demand
-        if is_dominant and account.name and now_s < caller.rivals.protect_until_s:
+        is_protecting = now_s < caller.rivals.protect_until_s
+        if is_protecting and account.name and caller.is_dominated_by(account):
             return account.has_capacity(now_s)
         account.limit = None
         return True

@@ -208,6 +208,21 @@ def test_a_quiet_caller_or_account_hardly_waits_for_a_busy_one(quiet, busy_accou
     assert server.count(("busy", busy_accounts[0]), 1, 4)["ok"] >= 0.9 * 3 * CAPACITY
 
 
+def test_quiet_accounts_have_a_few_seats_beside_a_busy_account(monkeypatch):
+    """They do not wait for the end of its long calls, and cannot bypass the limit of the caller."""
+
+    async def run():
+        queue = FairQueue(now=asyncio.get_running_loop().time)
+        for _ in range(fair_queue.QUIET_RATIO):
+            queue.admit("imap", "busy", "call", 20)
+        queue.admit("lmtp", "quiet", "call", 20)
+        seats = [queue.admit("imap", each, "call", 20) for each in ("busy", "a", "b", "c")]
+        return [each.started_s is not None for each in seats]
+
+    monkeypatch.setattr(fair_queue, "BUSY_SEATS_MIN", fair_queue.QUIET_RATIO)
+    assert run_in_virtual_time(run()) == [False, True, True, False]
+
+
 def test_a_quiet_caller_does_not_leave_distant_replicas_idle():
     """Calls that are on their way delay nobody, so the busy caller gets seats for them."""
 
