@@ -1,0 +1,124 @@
+"""Tests, without a node, of which messages count as lost after a forced recovery."""
+
+from __future__ import annotations
+
+from unittest import mock
+
+import pytest
+
+import mailbox_driver as d
+from apply_driver import ApplyDriver
+from mailraft.accounts.copy.source import DamagedMessageError
+from mailraft.cluster.backup.restoring.account import read_account
+from mailraft.cluster.backup.restoring.comparison import compare_account
+from mailraft.cluster.backup.restoring.lost_account import describe_old_account
+from mailraft.cluster.backup.restoring.lost_source import LostMailSource
+from mailraft.cluster.backup.restoring.shard_state import ShardState
+from mailraft.cluster.ops import kept_mail
+from mailraft.internal.v1 import recovery_service_pb2 as pb
+from mailraft.node.consensus.forcing import FORCED_VERSION
+from mailraft.node.mailstore import recovery_points
+from mailraft.node.repair import copied_mail
+from mailraft.v1.cluster_pb2 import ClusterMap
+from mailraft.wire import errors
+from mailraft.wire.slots import SLOTS
+from recovered_site import build_message
+
+
+class OldShard(ShardState):
+    """A replica whose log begins with the creation of alice, as that of every other one does."""
+
+    history = 0
+
+    def __init__(self) -> None:
+        super().__init__(1)
+        self.driver = ApplyDriver()
+        self.driver.run(d.CreateAccount("alice"))
+        self.committed = self.view.pin()
+
+    @property
+    def view(self):
+        return self.driver.view
+
+    def body(self, index, ordinal):
+        return self.driver.compressed_bodies.get((index, ordinal))
+
+    def append(self, *subjects: str) -> list[str]:
+        """Store a message for each subject, and return their IDs."""
+        items = tuple(d.MessageToAppend(build_message(each)) for each in subjects)
+        [outcome] = self.driver.run(d.Append("alice", items))
+        return [each.message for each in outcome.stored]
+
+    def force(self):
+        """Return alice's recovery points, if only her creation is known to be committed."""
+        view = self.view.pin()
+        view.apply(
+            recovery_points.compute_effects(self.committed, view, history=1, previous_history=0)
+        )
+        return recovery_points.read_points(view, "alice")
+
+    async def compare(self, points) -> tuple:
+        """Return the snapshot of alice, her identity, and her comparison with an empty account."""
+        snapshot = read_account(self, "alice")
+        old = describe_old_account(snapshot, points)
+        return snapshot, old, await compare_account(None, None, old, snapshot.iter_messages(), None)
+
+
+async def test_a_message_is_lost_if_the_survivor_has_given_its_number_to_another():
+    """The logs of the two replicas have diverged after the first message."""
+    survivor = OldShard()
+    survivor.append("both", "distant")
+    old = OldShard()
+    old.append("both", "near")
+    _, _, comparison = await old.compare(survivor.force())
+    assert comparison.missing == {2}
+
+
+async def test_a_message_that_the_surviving_log_has_expunged_is_not_lost():
+    """A replica that is behind still has it, and must not bring it back after its purge."""
+    survivor = OldShard()
+    [expunged] = survivor.append("expunged")
+    survivor.driver.run(d.Expunge("alice", d.Selector(ids=(expunged,))))
+    behind = OldShard()
+    behind.append("expunged")
+    _, _, comparison = await behind.compare(survivor.force())
+    assert (comparison.missing, comparison.deleted) == (set(), 1)
+
+
+async def test_a_message_with_a_damaged_body_stays_out_of_the_ledger():
+    """Otherwise no restore from an intact copy would store it, and `drop-copies` would not warn."""
+    shard = OldShard()
+    shard.append("damaged")
+    shard.driver.compressed_bodies.clear()
+    shard.append("intact")
+    snapshot, old, comparison = await shard.compare(OldShard().force())
+    source = LostMailSource(snapshot, old, comparison, None, "alice", None)
+    damaged, intact = (message for message, _ in source.iter_messages())
+    with pytest.raises(DamagedMessageError):
+        await source.read_body(damaged)
+    assert await source.read_body(intact) == build_message("intact")
+    assert list(source.iter_settled()) == [comparison.lost[2]]
+
+
+async def test_all_parts_of_a_large_account_in_a_kept_copy_are_checked(monkeypatch):
+    """The last part is empty here, so it alone would show no missing mail."""
+    monkeypatch.setattr(copied_mail, "MESSAGES_PER_RESPONSE_MAX", 2)
+    shard = OldShard()
+    shard.append("1", "2", "3", "4")
+    call = mock.MagicMock()
+    call.__aiter__.return_value = copied_mail.list_mail(shard.view)
+    survey = pb.SurveyResponse(copies=[{"copy": "kept", "group": 1}])
+    stub = mock.Mock(Survey=mock.AsyncMock(return_value=survey))
+    stub.ListCopiedMail.return_value = call
+    monkeypatch.setattr(kept_mail, "RecoveryServiceStub", lambda _: stub)
+    nodes = mock.Mock()
+    nodes.map = ClusterMap(
+        shards=[{"id": 1, "configuration_version": FORCED_VERSION}],
+        slots=[{"shard": 1, "last_slot": SLOTS - 1}],
+    )
+    nodes.fetch_recovery_points = mock.AsyncMock(return_value={"alice": OldShard().force()})
+    client = mock.AsyncMock()
+    client.get_account.side_effect = errors.AccountNotFoundError("for a test")
+    client.get_alias.side_effect = errors.AliasNotFoundError("for a test")
+    found = await kept_mail.KeptMailChecker(client, nodes).check(1, "kept")
+    assert (found.state, found.missing) == ("missing", {"alice": 4})
