@@ -157,6 +157,31 @@ async def test_a_cancelled_call_has_a_record(site, monkeypatch):
     )
 
 
+async def test_a_deletion_with_an_unknown_outcome_has_a_record(site, monkeypatch):
+    """The next leader may commit the command, but only the one that proposes it records it."""
+    next_entry = Replica.next_entry
+
+    def give_up_after_proposal(replica, *arguments):
+        entry = next_entry(replica, *arguments)
+        for waiters in replica._proposed.values():
+            for pending in waiters:
+                pending.fail(errors.CommitUnknownError("for a test"))
+        return entry
+
+    monkeypatch.setattr(Replica, "next_entry", give_up_after_proposal)
+    item = batch_pb2.BatchItem()
+    item.expunge_messages.account_id = "alice"
+    item.expunge_messages.request_id = request_ids.next()
+    item.expunge_messages.messages.ids.ids.append(site.ids[0])
+    # A client would retry until its deadline.
+    async with open_channel(site.addresses["node"], Credentials(site.certs, "shop")) as channel:
+        await batch_pb2_grpc.BatchServiceStub(channel).Execute(
+            batch_pb2.ExecuteRequest(items=[item])
+        )
+    expected = [("service/shop", site.ids[:1], "unknown")]
+    assert await list_fields(site, "caller", "ids", "outcome") == expected
+
+
 async def test_mail_flows_while_the_logs_disk_hangs(site, monkeypatch):
     """The records are written when the disk responds again."""
     hanging = threading.Event()
