@@ -10,11 +10,12 @@ import pytest
 
 from mailraft.cluster.control.map_follower import MapFollower
 from mailraft.cluster.control.member import ClusterMember
+from mailraft.node.admin import voting
 from mailraft.v1 import cluster_pb2
 from site_builder import InProcessSite
 from waiting import wait_until
 
-pytestmark = [pytest.mark.slow, pytest.mark.running_tasks("newer map")]
+pytestmark = pytest.mark.running_tasks("newer map")
 
 RECOVERED_EPOCH = 1_000_000
 
@@ -36,6 +37,7 @@ def copy_with_later_epoch(member: ClusterMember) -> cluster_pb2.ClusterMap:
     return later
 
 
+@pytest.mark.slow
 async def test_the_epoch_in_a_heartbeat_makes_a_node_fetch_the_map(site: InProcessSite) -> None:
     """The two other nodes have a majority and a leader, and no link is down."""
     survivor = site.running[3]
@@ -46,6 +48,7 @@ async def test_the_epoch_in_a_heartbeat_makes_a_node_fetch_the_map(site: InProce
         )
 
 
+@pytest.mark.slow
 async def test_removed_nodes_ask_the_peer_that_no_longer_calls_them(site: InProcessSite) -> None:
     """Each of the two removed nodes ends without an error."""
     survivor = site.running[3]
@@ -60,3 +63,14 @@ async def test_removed_nodes_ask_the_peer_that_no_longer_calls_them(site: InProc
         survivor._maps.install(later)
         await wait_until(lambda: site.running[1].failed.done() and site.running[2].failed.done())
     assert site.running[1].failed.exception() is None
+
+
+async def test_a_peer_is_asked_once_it_is_silent(tmp_path: Path) -> None:
+    """It has announced no epoch. A node that has just started first waits for its heartbeats."""
+    before_start_s = voting.now_s()
+    async with InProcessSite(tmp_path) as site:
+        node = site.running[1]
+        with mock.patch.object(voting, "now_s", return_value=before_start_s):
+            assert not node.may_have_newer_map(2)
+        with mock.patch.object(voting, "now_s", return_value=voting.now_s() + 5):
+            assert node.may_have_newer_map(2)
