@@ -14,7 +14,7 @@ from cli_runner import run_line
 from doctor_host import InstalledHost
 from mailraft.cluster.doctor import encryption
 from mailraft.cluster.doctor.host import read_variables
-from mailraft.cluster.process import settings
+from mailraft.cluster.process import compose, settings
 from mailraft.cluster.process.mail_directories import enforce_encryption
 from mailraft.cluster.volumes import policy
 from mailraft.cluster.volumes.commands import check_backup_store, check_temporary_files
@@ -41,8 +41,10 @@ def layout(tmp_path, monkeypatch):
 
 
 @pytest.fixture
-def host(layout):
+def host(layout, monkeypatch):
     """Return the settings of a node and a gateway on the unencrypted volume."""
+    # A process that is not refused would serve forever, and the test would hang.
+    monkeypatch.setattr(compose, "_serve", lambda *_: pytest.fail("the process has started"))
     return InstalledHost(layout.root.with_name("installed"))
 
 
