@@ -180,7 +180,7 @@ SHARE_POINTERS = 8
 # Nodes store the pointers through which a login finds the aliases of its account.
 TARGET_POINTERS = 8
 # A forced recovery records how much of each account has survived it.
-RECOVERY_POINTS = 8
+DIVERGENCE_POINTS = 8
 # This table maps each feature level to the release that introduced it.
 VERSIONS = MappingProxyType(
     {1: "0.2.0", 2: "0.3.0", 3: "0.4.0", 4: "0.5.0", 5: "0.6.0", 6: "0.7.0", 7: "0.8.0", 8: "0.9.0"}
@@ -385,7 +385,7 @@ GATED: Mapping[str, int] = MappingProxyType(
         "mailraft.internal.v1.GranteeRecord.is_unlisted": SHARE_POINTERS,
         "mailraft.internal.v1.DeleteMailbox.keep_tombstone": MAILBOX_TOMBSTONES,
         "mailraft.internal.v1.MailboxTombstone": MAILBOX_TOMBSTONES,
-        "mailraft.internal.v1.RecoveryPointRecord": RECOVERY_POINTS,
+        "mailraft.internal.v1.DivergencePointRecord": DIVERGENCE_POINTS,
         "mailraft.internal.v1.ChoreKind.CHORE_KIND_PURGE_MAILBOX": MAILBOX_TOMBSTONES,
         "mailraft.internal.v1.UndeleteMessages.ignore_quota": IGNORE_QUOTA,
         "mailraft.internal.v1.Command.adjust_clock": CLOCK_JUMPS,
@@ -527,7 +527,7 @@ UNGATED: Mapping[str, str] = MappingProxyType(
         "mailraft.internal.v1.RecoveryService.Force": "operator tools work without it",
         "mailraft.internal.v1.RecoveryService.DropCopies": "operator tools work without it",
         "mailraft.internal.v1.RecoveryService.ListCopiedMail": "the copy counts as unchecked",
-        "mailraft.internal.v1.BackupService.ReadRecoveryPoints": "older nodes record none",
+        "mailraft.internal.v1.BackupService.ReadDivergencePoints": "older nodes record none",
         "mailraft.internal.v1.AppendEntries.replicated_index": "only witnesses use it",
         "mailraft.internal.v1.AppendEntries.base_configuration": "only witnesses use it",
         "mailraft.internal.v1.AppendReply.replicated_index": "only witnesses use it",

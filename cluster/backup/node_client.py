@@ -31,7 +31,7 @@ from mailraft.node.consensus.forcing import count_forced_recoveries
 from mailraft.node.engine.records import AppliedPosition
 from mailraft.node.engine.snapshot import SnapshotPack
 from mailraft.node.mailstore.cold.rows import Position
-from mailraft.node.mailstore.recovery_points import ACCOUNTS_PER_READ_MAX
+from mailraft.node.mailstore.divergence_points import ACCOUNTS_PER_READ_MAX
 from mailraft.node.peers.grpc_stream import PEER_OPTIONS
 from mailraft.v1 import cluster_pb2
 from mailraft.wire import errors
@@ -375,21 +375,21 @@ class BackupNodeClient:
 
         return await self.call_with_retries(account_id, send)
 
-    async def fetch_recovery_points(
+    async def fetch_divergence_points(
         self, account_ids: Sequence[str]
-    ) -> dict[str, Sequence[record_pb2.RecoveryPointRecord]]:
-        """Return the recovery points of each account. A node before 0.9.0 has none."""
-        points: dict[str, Sequence[record_pb2.RecoveryPointRecord]] = {}
+    ) -> dict[str, Sequence[record_pb2.DivergencePointRecord]]:
+        """Return the divergence points of each account. A node before 0.9.0 has none."""
+        points: dict[str, Sequence[record_pb2.DivergencePointRecord]] = {}
         remaining = list(account_ids)
 
         async def send(node: int) -> None:
             group = find_shard(self.map, remaining[0])
             in_group = (each for each in remaining if find_shard(self.map, each) == group)
             names = list(islice(in_group, ACCOUNTS_PER_READ_MAX))
-            request = pb.ReadRecoveryPointsRequest(group=group, account_ids=names)
+            request = pb.ReadDivergencePointsRequest(group=group, account_ids=names)
             stub = self._get_stub(node)
             try:
-                response = await stub.ReadRecoveryPoints(request, timeout=CONTENTS_S_MAX)
+                response = await stub.ReadDivergencePoints(request, timeout=CONTENTS_S_MAX)
             except grpc.aio.AioRpcError as error:
                 if error.code() != grpc.StatusCode.UNIMPLEMENTED:
                     raise

@@ -21,7 +21,7 @@ from mailraft.cluster.backup.restoring.comparison import (
 from mailraft.cluster.backup.shard_map import count_recoveries_of
 from mailraft.cluster.backup.time_format import format_time
 from mailraft.internal.v1 import recovery_service_pb2 as pb
-from mailraft.internal.v1.record_pb2 import RecoveryPointRecord
+from mailraft.internal.v1.record_pb2 import DivergencePointRecord
 from mailraft.internal.v1.recovery_service_pb2_grpc import RecoveryServiceStub
 from mailraft.node.common.interfaces import META_GROUP, is_witness
 from mailraft.node.consensus.forcing import count_forced_recoveries, history_number
@@ -151,11 +151,11 @@ class KeptMailChecker:
         call = stub.ListCopiedMail(request, timeout=LIST_S_MAX)
         # An account is compared when the next one begins, because it may have several parts.
         account = pb.CopiedAccount()
-        points: Sequence[RecoveryPointRecord] = ()
+        points: Sequence[DivergencePointRecord] = ()
         try:
             async for response in call:
                 names = [each.account_id for each in response.accounts]
-                points_by_name = await self._nodes.fetch_recovery_points(names)
+                points_by_name = await self._nodes.fetch_divergence_points(names)
                 for part in response.accounts:
                     if part.account_id != account.account_id:
                         await self._compare_account(account, points, history, result)
@@ -171,7 +171,7 @@ class KeptMailChecker:
     async def _compare_account(
         self,
         account: pb.CopiedAccount,
-        points: Sequence[RecoveryPointRecord],
+        points: Sequence[DivergencePointRecord],
         history: int,
         result: KeptMail,
     ) -> None:

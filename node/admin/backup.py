@@ -29,7 +29,7 @@ from mailraft.node.common.throttle import BackgroundBudget, Throttle
 from mailraft.node.consensus.messages import entry_to_wire
 from mailraft.node.engine import keys
 from mailraft.node.engine.errors import CorruptionError, EngineError
-from mailraft.node.mailstore import recovery_points
+from mailraft.node.mailstore import divergence_points
 from mailraft.node.mailstore.accounts.name_pointers import list_forwarding_targets
 from mailraft.node.mailstore.splits import ownership
 from mailraft.node.repair.body_repair import LocalBodyRepair
@@ -145,21 +145,21 @@ class BackupService(backup_service_pb2_grpc.BackupServiceServicer):
         except (LogCorruptError, CorruptionError) as error:
             await context.abort(grpc.StatusCode.DATA_LOSS, str(error))
 
-    async def ReadRecoveryPoints(  # noqa: N802  # the name of the RPC
-        self, request: pb.ReadRecoveryPointsRequest, context: Context
-    ) -> pb.ReadRecoveryPointsResponse:
-        response = pb.ReadRecoveryPointsResponse()
+    async def ReadDivergencePoints(  # noqa: N802  # the name of the RPC
+        self, request: pb.ReadDivergencePointsRequest, context: Context
+    ) -> pb.ReadDivergencePointsResponse:
+        response = pb.ReadDivergencePointsResponse()
         try:
-            if len(request.account_ids) > recovery_points.ACCOUNTS_PER_READ_MAX:
+            if len(request.account_ids) > divergence_points.ACCOUNTS_PER_READ_MAX:
                 raise errors.BadFieldError(
-                    f"account_ids: must have at most {recovery_points.ACCOUNTS_PER_READ_MAX} items"
+                    f"account_ids: must have at most {divergence_points.ACCOUNTS_PER_READ_MAX} items"
                 )
             await self._catch_up(request.group)
             view = self._store.view(request.group)
             for account_id in request.account_ids:
                 validate.check_account_id(account_id)
                 self._check_owned(request.group, account_id)
-                response.accounts.add(points=recovery_points.read_points(view, account_id))
+                response.accounts.add(points=divergence_points.read_points(view, account_id))
         except errors.MailraftError as error:
             await errors.abort(context, error)
         except EngineError as error:

@@ -613,14 +613,14 @@ def parse_feed_sequence(key: bytes) -> int:
     return int.from_bytes(key[-U64.size :])
 
 
-def recovery_points(prefix: bytes) -> bytes:
-    """Return the prefix of the recovery points of an account, or of all accounts in a slot."""
+def divergence_points(prefix: bytes) -> bytes:
+    """Return the prefix of the divergence points of an account, or of all accounts in a slot."""
     return _SHARD + b"\x18" + prefix
 
 
-def recovery_point(prefix: bytes, history: int) -> bytes:
+def divergence_point(prefix: bytes, history: int) -> bytes:
     """Return the key that records how much of an account survived one forced recovery."""
-    return recovery_points(prefix) + U32.pack(history)
+    return divergence_points(prefix) + U32.pack(history)
 
 
 # ---- state: cold storage -------------------------------------------------------------------------

@@ -9,8 +9,8 @@ from mailraft.internal.v1 import record_pb2
 from mailraft.internal.v1 import recovery_service_pb2 as pb
 from mailraft.node.common.interfaces import View
 from mailraft.node.engine import keys
+from mailraft.node.mailstore.divergence_points import ACCOUNTS_PER_READ_MAX, iter_accounts
 from mailraft.node.mailstore.queries.documents import scan_names
-from mailraft.node.mailstore.recovery_points import ACCOUNTS_PER_READ_MAX, iter_accounts
 from mailraft.node.mailstore.splits import ownership
 from mailraft.wire import documents, reserved_attributes
 

@@ -41,7 +41,7 @@ from mailraft.node.common.interfaces import (
 from mailraft.node.consensus import forcing
 from mailraft.node.consensus.host import RaftHost
 from mailraft.node.engine.errors import CorruptionError, FileDamagedError
-from mailraft.node.mailstore import recovery_points, renumber
+from mailraft.node.mailstore import divergence_points, renumber
 from mailraft.node.mailstore.machine import MailStateMachine
 from mailraft.node.mailstore.splits import ownership
 from mailraft.node.replica.shard import Leadership, Replica
@@ -199,8 +199,8 @@ class ReplicaManager:
         )
         if group != META_GROUP and self._view.feature_level >= feature_levels.SUBMISSIONS:
             effects = (*effects, renumber.record_recovery(time.time_ns() // 1_000_000))
-        if group != META_GROUP and self._view.feature_level >= feature_levels.RECOVERY_POINTS:
-            effects += recovery_points.compute_effects(
+        if group != META_GROUP and self._view.feature_level >= feature_levels.DIVERGENCE_POINTS:
+            effects += divergence_points.compute_effects(
                 committed,
                 self._store.view(group),
                 history=history,

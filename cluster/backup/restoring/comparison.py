@@ -2,7 +2,7 @@
 
 A message of an old replica is not missing in any of these cases:
 
-- It survived the recovery, as the account's recovery point shows, even if it was purged since.
+- It survived the recovery, as the account's divergence point shows, even if it was purged since.
 - An earlier restore has dealt with it, as the ledger shows.
 - The account has a message with the same bytes that no other message explains. Its date may
   differ, because an MTA that got no reply from the old site delivers it again.
@@ -22,7 +22,7 @@ from mailraft.cluster.backup.node_client import BackupNodeClient
 from mailraft.cluster.backup.restoring.ledger import LedgerEntry, RestoreLedger, derive_key
 from mailraft.cluster.backup.restoring.renamed import find_new_name
 from mailraft.internal.v1.backup_service_pb2 import MessageContent
-from mailraft.internal.v1.record_pb2 import RecoveryPointRecord
+from mailraft.internal.v1.record_pb2 import DivergencePointRecord
 from mailraft.v1.account_pb2 import Account
 from mailraft.wire import errors, feature_levels, reserved_attributes
 
@@ -55,7 +55,7 @@ class OldAccount:
     account_id: str
     created_ms: int
     creation: str
-    point: RecoveryPointRecord
+    point: DivergencePointRecord
 
     @property
     def origin(self) -> str:
@@ -95,13 +95,13 @@ class OldAccount:
 
 
 def select_point(
-    points: Sequence[RecoveryPointRecord], history: int, created_ms: int
-) -> RecoveryPointRecord:
+    points: Sequence[DivergencePointRecord], history: int, created_ms: int
+) -> DivergencePointRecord:
     """Return the point at which the cluster has left one history of an account, or an empty one."""
     for each in points:
         if each.previous_history <= history < each.history and each.created_ms == created_ms:
             return each
-    return RecoveryPointRecord()
+    return DivergencePointRecord()
 
 
 @dataclass(slots=True)

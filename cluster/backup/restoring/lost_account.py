@@ -28,9 +28,9 @@ from mailraft.cluster.backup.restoring.lost_source import LostMailSource
 from mailraft.cluster.backup.restoring.renamed import NameIsAliasError
 from mailraft.cluster.backup.restoring.shard_state import ShardState
 from mailraft.common.concurrency import run_concurrently
-from mailraft.internal.v1.record_pb2 import RecoveryPointRecord
+from mailraft.internal.v1.record_pb2 import DivergencePointRecord
+from mailraft.node.mailstore.divergence_points import ACCOUNTS_PER_READ_MAX
 from mailraft.node.mailstore.queries import logins, queries
-from mailraft.node.mailstore.recovery_points import ACCOUNTS_PER_READ_MAX
 from mailraft.v1.account_pb2 import Account
 from mailraft.wire import errors, feature_levels, reserved_attributes
 
@@ -52,9 +52,9 @@ _RACES: Final = (CopySupersededError, errors.EtagMismatchError, errors.AccountEx
 
 
 def describe_old_account(
-    snapshot: AccountSnapshot, points: Sequence[RecoveryPointRecord]
+    snapshot: AccountSnapshot, points: Sequence[DivergencePointRecord]
 ) -> OldAccount:
-    """Return the identity of an account in a snapshot, with the recovery point that applies."""
+    """Return the identity of an account in a snapshot, with the divergence point that applies."""
     record = snapshot.record
     attributes = {each.key: each.value for each in record.attributes}
     return OldAccount(
@@ -72,7 +72,7 @@ async def find_changed(
     changed = []
     names = iter(account_ids)
     while batch := list(islice(names, ACCOUNTS_PER_READ_MAX)):
-        points = await nodes.fetch_recovery_points(batch)
+        points = await nodes.fetch_divergence_points(batch)
         for snapshot in filter(None, (read_account(shard, each) for each in batch)):
             old = describe_old_account(snapshot, points[snapshot.account_id])
             if snapshot.record.modseq > old.point.modseq:

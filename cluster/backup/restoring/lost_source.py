@@ -144,7 +144,7 @@ class LostMailSource(BackupSnapshotSource):
         names = []
         for name, record in self._documents.items():
             if name.startswith(documents.QUEUE.prefix):
-                is_lost = self._is_queued_since_recovery_point(name)
+                is_lost = self._is_queued_since_divergence_point(name)
             else:
                 is_changed = record.modseq > self._old.point.modseq
                 is_lost = (
@@ -154,7 +154,7 @@ class LostMailSource(BackupSnapshotSource):
                 names.append(name)
         return names
 
-    def _is_queued_since_recovery_point(self, name: str) -> bool:
+    def _is_queued_since_divergence_point(self, name: str) -> bool:
         """Return whether a document of the queue belongs to a mail that the cluster never had."""
         # Each attempt changes the entry, but not the first chunk of its message.
         record = self._documents.get(f"{name}/0") or self._documents[name]

@@ -153,7 +153,7 @@ async def _restore_one(
     if snapshot is None:
         result.failed.append(f"{name}: the account did not exist before the recovery")
         return
-    points = await restore.target.nodes.fetch_recovery_points([name])
+    points = await restore.target.nodes.fetch_divergence_points([name])
     old = describe_old_account(snapshot, points[name])
     live, reason = await find_successor(restore.target.client, snapshot, old)
     if reason:

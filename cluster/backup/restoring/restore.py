@@ -198,7 +198,7 @@ async def _restore_lost_changes(
 ) -> AccountRestoreResult:
     """Restore what a recovery has lost, or the whole account if that has been deleted since."""
     name = snapshot.account_id
-    points = await restore.target.nodes.fetch_recovery_points([name])
+    points = await restore.target.nodes.fetch_divergence_points([name])
     old = describe_old_account(snapshot, points[name])
     live, reason = await find_successor(restore.target.client, snapshot, old)
     if reason:

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from mailraft.internal.v1 import record_pb2, split_pb2
 from mailraft.node.engine import keys
-from mailraft.node.mailstore import recovery_points, rules
+from mailraft.node.mailstore import divergence_points, rules
 from mailraft.node.mailstore.accounts import account_delete
 from mailraft.node.mailstore.transaction import CommandContext
 from mailraft.wire.slots import SLOTS
@@ -25,7 +25,7 @@ def prune(context: CommandContext, record: split_pb2.SplitRecord) -> None:
             if record.pruned_before == stop:
                 context.txn.delete_range(keys.alias(first), keys.alias(end))
                 context.txn.delete_range(keys.name_pointers(first), keys.name_pointers(end))
-                recovery_points.delete_slots(context.txn, first, end)
+                divergence_points.delete_slots(context.txn, first, end)
             return
     record.phase, record.pruned_before = split_pb2.SPLIT_PHASE_UNSPECIFIED, b""
 

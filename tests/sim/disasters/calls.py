@@ -127,8 +127,8 @@ class _Stub:
     def ReadContents(self, request: pb.ReadContentsRequest, timeout: float) -> AsyncIterator[Any]:
         return self._node().backup.ReadContents(request, make_context())
 
-    async def ReadRecoveryPoints(self, request: Any, timeout: float) -> Any:
-        return await self._node().backup.ReadRecoveryPoints(request, make_context())
+    async def ReadDivergencePoints(self, request: Any, timeout: float) -> Any:
+        return await self._node().backup.ReadDivergencePoints(request, make_context())
 
     async def RepairBodies(self, request: pb.RepairBodiesRequest, timeout: float) -> Any:
         return await self._node().backup.RepairBodies(request, make_context())

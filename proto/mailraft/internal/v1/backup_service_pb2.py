@@ -30,7 +30,7 @@ from mailraft.v1 import cluster_pb2 as mailraft_dot_v1_dot_cluster__pb2
 from mailraft.v1 import options_pb2 as mailraft_dot_v1_dot_options__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n)mailraft/internal/v1/backup_service.proto\x12\x14mailraft.internal.v1\x1a(mailraft/internal/v1/backup_status.proto\x1a\x1fmailraft/internal/v1/raft.proto\x1a!mailraft/internal/v1/record.proto\x1a#mailraft/internal/v1/snapshot.proto\x1a\x19mailraft/v1/cluster.proto\x1a\x19mailraft/v1/options.proto\"~\n\x10ReadShardRequest\x12\r\n\x05group\x18\x01 \x01(\r\x12\x14\n\x0c\x62odies_above\x18\x02 \x01(\x04\x12\x13\n\x0b\x62ytes_per_s\x18\x03 \x01(\x04\x12\x18\n\x10skip_lost_bodies\x18\x04 \x01(\x08\x12\x16\n\x0e\x66ollows_splits\x18\x05 \x01(\x08\"\xb9\x01\n\x11ReadShardResponse\x12\x35\n\x05\x62\x65gin\x18\x01 \x01(\x0b\x32$.mailraft.internal.v1.ReadShardBeginH\x00\x12\x32\n\x04pack\x18\x02 \x01(\x0b\x32\".mailraft.internal.v1.SnapshotPackH\x00\x12\x30\n\x03\x65nd\x18\x03 \x01(\x0b\x32!.mailraft.internal.v1.SnapshotEndH\x00\x42\x07\n\x05\x66rame\"\x93\x01\n\x0eReadShardBegin\x12\r\n\x05index\x18\x01 \x01(\x04\x12\x0c\n\x04term\x18\x02 \x01(\x04\x12\x0e\n\x06\x64igest\x18\x03 \x01(\x0c\x12\x0f\n\x07time_ms\x18\x04 \x01(\x03\x12\x1d\n\x15\x63onfiguration_version\x18\x05 \x01(\x04\x12\x16\n\tlast_slot\x18\x06 \x01(\rH\x00\x88\x01\x01\x42\x0c\n\n_last_slot\"\xbb\x01\n\x0eReadLogRequest\x12\r\n\x05group\x18\x01 \x01(\r\x12\x13\n\x0b\x61\x66ter_index\x18\x02 \x01(\x04\x12\x13\n\x0b\x62ytes_per_s\x18\x03 \x01(\x04\x12\x16\n\x0e\x66ollows_splits\x18\x04 \x01(\x08\x12\x11\n\tbytes_max\x18\x05 \x01(\x04\x12\x1b\n\x0e\x61rchived_index\x18\x06 \x01(\x04H\x00\x88\x01\x01\x12\x15\n\rkeep_position\x18\x07 \x01(\x08\x42\x11\n\x0f_archived_index\"\xce\x01\n\x0fReadLogResponse\x12/\n\x07\x65ntries\x18\x01 \x03(\x0b\x32\x1e.mailraft.internal.v1.LogEntry\x12\x10\n\x08\x63omplete\x18\x02 \x01(\x08\x12\x0f\n\x07time_ms\x18\x03 \x01(\x03\x12\x15\n\rapplied_index\x18\x04 \x01(\x04\x12\x0b\n\x03gap\x18\x05 \x01(\x08\x12\x1d\n\x15\x63onfiguration_version\x18\x06 \x01(\x04\x12\x16\n\tlast_slot\x18\x07 \x01(\rH\x00\x88\x01\x01\x42\x0c\n\n_last_slot\"8\n\x13ReadContentsRequest\x12\r\n\x05group\x18\x01 \x01(\r\x12\x12\n\naccount_id\x18\x02 \x01(\t\"N\n\x14ReadContentsResponse\x12\x36\n\x08messages\x18\x01 \x03(\x0b\x32$.mailraft.internal.v1.MessageContent\"]\n\x0eMessageContent\x12\x0f\n\x07message\x18\x01 \x01(\x04\x12\x0e\n\x06sha256\x18\x02 \x01(\x0c\x12\x10\n\x08\x65xpunged\x18\x03 \x01(\x08\x12\x18\n\x10internal_time_ms\x18\x04 \x01(\x03\"?\n\x19ReadRecoveryPointsRequest\x12\r\n\x05group\x18\x01 \x01(\r\x12\x13\n\x0b\x61\x63\x63ount_ids\x18\x02 \x03(\t\"[\n\x1aReadRecoveryPointsResponse\x12=\n\x08\x61\x63\x63ounts\x18\x01 \x03(\x0b\x32+.mailraft.internal.v1.AccountRecoveryPoints\"R\n\x15\x41\x63\x63ountRecoveryPoints\x12\x39\n\x06points\x18\x01 \x03(\x0b\x32).mailraft.internal.v1.RecoveryPointRecord\"|\n\x13RepairBodiesRequest\x12\r\n\x05group\x18\x01 \x01(\r\x12\x12\n\naccount_id\x18\x02 \x01(\t\x12\x10\n\x08messages\x18\x03 \x03(\x04\x12\x30\n\x06\x63opies\x18\x04 \x03(\x0b\x32 .mailraft.internal.v1.StoredPart\"v\n\x14RepairBodiesResponse\x12.\n\x04lost\x18\x01 \x03(\x0b\x32 .mailraft.internal.v1.StoredPart\x12.\n\x04\x63old\x18\x02 \x03(\x0b\x32 .mailraft.internal.v1.StoredPart\"W\n\x14ReplaceBodiesRequest\x12\r\n\x05group\x18\x01 \x01(\r\x12\x30\n\x06\x63opies\x18\x02 \x03(\x0b\x32 .mailraft.internal.v1.StoredPart\"M\n\x15ReplaceBodiesResponse\x12\x34\n\x08rejected\x18\x01 \x03(\x0b\x32\".mailraft.internal.v1.BodyPosition\"[\n\nStoredPart\x12\x0f\n\x07message\x18\x01 \x01(\x04\x12\x0c\n\x04part\x18\x02 \x01(\r\x12\r\n\x05index\x18\x03 \x01(\x04\x12\x0f\n\x07ordinal\x18\x04 \x01(\r\x12\x0e\n\x06stored\x18\x05 \x01(\x0c\"T\n\x16RenewStoreTokenRequest\x12\x10\n\x08store_id\x18\x01 \x01(\t\x12\x15\n\rcurrent_token\x18\x02 \x01(\t\x12\x11\n\tnew_token\x18\x03 \x01(\t\"T\n\x17RenewStoreTokenResponse\x12\x13\n\x0bknows_store\x18\x01 \x01(\x08\x12\x13\n\x0bknows_token\x18\x02 \x01(\x08\x12\x0f\n\x07time_ms\x18\x03 \x01(\x03\"\x15\n\x13RecordBackupRequest\"\x16\n\x14RecordBackupResponse\"I\n\x13RecordStatusRequest\x12\x32\n\x06status\x18\x01 \x01(\x0b\x32\".mailraft.internal.v1.BackupStatus\"\x16\n\x14RecordStatusResponse\"\x86\x02\n\x15\x43reateRestoredRequest\x12\x15\n\rvalidate_only\x18\x01 \x01(\x08\x12\x12\n\naccount_id\x18\x02 \x01(\t\x12\x13\n\x0bquota_bytes\x18\x03 \x01(\x04\x12\x16\n\x0equota_messages\x18\x04 \x01(\x04\x12\x33\n\nattributes\x18\x05 \x03(\x0b\x32\x1f.mailraft.internal.v1.Attribute\x12\x1a\n\x12undelete_window_ms\x18\x06 \x01(\x04\x12\x15\n\rrestore_epoch\x18\x07 \x01(\r\x12\x19\n\x11last_uid_validity\x18\x08 \x01(\r\x12\x12\n\nrequest_id\x18\t \x01(\x0c\"\x18\n\x16\x43reateRestoredResponse\"<\n\nLogSegment\x12.\n\x06shards\x18\x01 \x03(\x0b\x32\x1e.mailraft.internal.v1.ShardLog\"\xb8\x01\n\x08ShardLog\x12\r\n\x05group\x18\x01 \x01(\r\x12/\n\x07\x65ntries\x18\x02 \x03(\x0b\x32\x1e.mailraft.internal.v1.LogEntry\x12\x12\n\nlast_index\x18\x03 \x01(\x04\x12\x1d\n\x15\x63onfiguration_version\x18\x04 \x01(\x04\x12\x0f\n\x07time_ms\x18\x05 \x01(\x03\x12(\n\x06origin\x18\x06 \x01(\x0b\x32\x18.mailraft.v1.ShardOrigin2\xaa\t\n\rBackupService\x12m\n\tReadShard\x12&.mailraft.internal.v1.ReadShardRequest\x1a\'.mailraft.internal.v1.ReadShardResponse\"\r\xaa\xaa\xd2\x1b\x08\x08\x0b\x12\x02\x05\x07\x18\x01\x30\x01\x12g\n\x07ReadLog\x12$.mailraft.internal.v1.ReadLogRequest\x1a%.mailraft.internal.v1.ReadLogResponse\"\r\xaa\xaa\xd2\x1b\x08\x08\x0b\x12\x02\x05\x07\x18\x01\x30\x01\x12s\n\x0cReadContents\x12).mailraft.internal.v1.ReadContentsRequest\x1a*.mailraft.internal.v1.ReadContentsResponse\"\n\xaa\xaa\xd2\x1b\x05\x08\x0b\x12\x01\x05\x30\x01\x12\x83\x01\n\x12ReadRecoveryPoints\x12/.mailraft.internal.v1.ReadRecoveryPointsRequest\x1a\x30.mailraft.internal.v1.ReadRecoveryPointsResponse\"\n\xaa\xaa\xd2\x1b\x05\x08\x0b\x12\x01\x05\x12q\n\x0cRepairBodies\x12).mailraft.internal.v1.RepairBodiesRequest\x1a*.mailraft.internal.v1.RepairBodiesResponse\"\n\xaa\xaa\xd2\x1b\x05\x08\x0b\x12\x01\x05\x12u\n\rReplaceBodies\x12*.mailraft.internal.v1.ReplaceBodiesRequest\x1a+.mailraft.internal.v1.ReplaceBodiesResponse\"\x0b\xaa\xaa\xd2\x1b\x06\x08\x0b\x12\x02\x05\x07\x12{\n\x0fRenewStoreToken\x12,.mailraft.internal.v1.RenewStoreTokenRequest\x1a-.mailraft.internal.v1.RenewStoreTokenResponse\"\x0b\xaa\xaa\xd2\x1b\x06\x08\x0b\x12\x02\x05\x07\x12r\n\x0cRecordBackup\x12).mailraft.internal.v1.RecordBackupRequest\x1a*.mailraft.internal.v1.RecordBackupResponse\"\x0b\xaa\xaa\xd2\x1b\x06\x08\x0b\x12\x02\x05\x07\x12r\n\x0cRecordStatus\x12).mailraft.internal.v1.RecordStatusRequest\x1a*.mailraft.internal.v1.RecordStatusResponse\"\x0b\xaa\xaa\xd2\x1b\x06\x08\x0b\x12\x02\x05\x07\x12w\n\x0e\x43reateRestored\x12+.mailraft.internal.v1.CreateRestoredRequest\x1a,.mailraft.internal.v1.CreateRestoredResponse\"\n\xaa\xaa\xd2\x1b\x05\x08\x0b\x12\x01\x05\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n)mailraft/internal/v1/backup_service.proto\x12\x14mailraft.internal.v1\x1a(mailraft/internal/v1/backup_status.proto\x1a\x1fmailraft/internal/v1/raft.proto\x1a!mailraft/internal/v1/record.proto\x1a#mailraft/internal/v1/snapshot.proto\x1a\x19mailraft/v1/cluster.proto\x1a\x19mailraft/v1/options.proto\"~\n\x10ReadShardRequest\x12\r\n\x05group\x18\x01 \x01(\r\x12\x14\n\x0c\x62odies_above\x18\x02 \x01(\x04\x12\x13\n\x0b\x62ytes_per_s\x18\x03 \x01(\x04\x12\x18\n\x10skip_lost_bodies\x18\x04 \x01(\x08\x12\x16\n\x0e\x66ollows_splits\x18\x05 \x01(\x08\"\xb9\x01\n\x11ReadShardResponse\x12\x35\n\x05\x62\x65gin\x18\x01 \x01(\x0b\x32$.mailraft.internal.v1.ReadShardBeginH\x00\x12\x32\n\x04pack\x18\x02 \x01(\x0b\x32\".mailraft.internal.v1.SnapshotPackH\x00\x12\x30\n\x03\x65nd\x18\x03 \x01(\x0b\x32!.mailraft.internal.v1.SnapshotEndH\x00\x42\x07\n\x05\x66rame\"\x93\x01\n\x0eReadShardBegin\x12\r\n\x05index\x18\x01 \x01(\x04\x12\x0c\n\x04term\x18\x02 \x01(\x04\x12\x0e\n\x06\x64igest\x18\x03 \x01(\x0c\x12\x0f\n\x07time_ms\x18\x04 \x01(\x03\x12\x1d\n\x15\x63onfiguration_version\x18\x05 \x01(\x04\x12\x16\n\tlast_slot\x18\x06 \x01(\rH\x00\x88\x01\x01\x42\x0c\n\n_last_slot\"\xbb\x01\n\x0eReadLogRequest\x12\r\n\x05group\x18\x01 \x01(\r\x12\x13\n\x0b\x61\x66ter_index\x18\x02 \x01(\x04\x12\x13\n\x0b\x62ytes_per_s\x18\x03 \x01(\x04\x12\x16\n\x0e\x66ollows_splits\x18\x04 \x01(\x08\x12\x11\n\tbytes_max\x18\x05 \x01(\x04\x12\x1b\n\x0e\x61rchived_index\x18\x06 \x01(\x04H\x00\x88\x01\x01\x12\x15\n\rkeep_position\x18\x07 \x01(\x08\x42\x11\n\x0f_archived_index\"\xce\x01\n\x0fReadLogResponse\x12/\n\x07\x65ntries\x18\x01 \x03(\x0b\x32\x1e.mailraft.internal.v1.LogEntry\x12\x10\n\x08\x63omplete\x18\x02 \x01(\x08\x12\x0f\n\x07time_ms\x18\x03 \x01(\x03\x12\x15\n\rapplied_index\x18\x04 \x01(\x04\x12\x0b\n\x03gap\x18\x05 \x01(\x08\x12\x1d\n\x15\x63onfiguration_version\x18\x06 \x01(\x04\x12\x16\n\tlast_slot\x18\x07 \x01(\rH\x00\x88\x01\x01\x42\x0c\n\n_last_slot\"8\n\x13ReadContentsRequest\x12\r\n\x05group\x18\x01 \x01(\r\x12\x12\n\naccount_id\x18\x02 \x01(\t\"N\n\x14ReadContentsResponse\x12\x36\n\x08messages\x18\x01 \x03(\x0b\x32$.mailraft.internal.v1.MessageContent\"]\n\x0eMessageContent\x12\x0f\n\x07message\x18\x01 \x01(\x04\x12\x0e\n\x06sha256\x18\x02 \x01(\x0c\x12\x10\n\x08\x65xpunged\x18\x03 \x01(\x08\x12\x18\n\x10internal_time_ms\x18\x04 \x01(\x03\"A\n\x1bReadDivergencePointsRequest\x12\r\n\x05group\x18\x01 \x01(\r\x12\x13\n\x0b\x61\x63\x63ount_ids\x18\x02 \x03(\t\"_\n\x1cReadDivergencePointsResponse\x12?\n\x08\x61\x63\x63ounts\x18\x01 \x03(\x0b\x32-.mailraft.internal.v1.AccountDivergencePoints\"V\n\x17\x41\x63\x63ountDivergencePoints\x12;\n\x06points\x18\x01 \x03(\x0b\x32+.mailraft.internal.v1.DivergencePointRecord\"|\n\x13RepairBodiesRequest\x12\r\n\x05group\x18\x01 \x01(\r\x12\x12\n\naccount_id\x18\x02 \x01(\t\x12\x10\n\x08messages\x18\x03 \x03(\x04\x12\x30\n\x06\x63opies\x18\x04 \x03(\x0b\x32 .mailraft.internal.v1.StoredPart\"v\n\x14RepairBodiesResponse\x12.\n\x04lost\x18\x01 \x03(\x0b\x32 .mailraft.internal.v1.StoredPart\x12.\n\x04\x63old\x18\x02 \x03(\x0b\x32 .mailraft.internal.v1.StoredPart\"W\n\x14ReplaceBodiesRequest\x12\r\n\x05group\x18\x01 \x01(\r\x12\x30\n\x06\x63opies\x18\x02 \x03(\x0b\x32 .mailraft.internal.v1.StoredPart\"M\n\x15ReplaceBodiesResponse\x12\x34\n\x08rejected\x18\x01 \x03(\x0b\x32\".mailraft.internal.v1.BodyPosition\"[\n\nStoredPart\x12\x0f\n\x07message\x18\x01 \x01(\x04\x12\x0c\n\x04part\x18\x02 \x01(\r\x12\r\n\x05index\x18\x03 \x01(\x04\x12\x0f\n\x07ordinal\x18\x04 \x01(\r\x12\x0e\n\x06stored\x18\x05 \x01(\x0c\"T\n\x16RenewStoreTokenRequest\x12\x10\n\x08store_id\x18\x01 \x01(\t\x12\x15\n\rcurrent_token\x18\x02 \x01(\t\x12\x11\n\tnew_token\x18\x03 \x01(\t\"T\n\x17RenewStoreTokenResponse\x12\x13\n\x0bknows_store\x18\x01 \x01(\x08\x12\x13\n\x0bknows_token\x18\x02 \x01(\x08\x12\x0f\n\x07time_ms\x18\x03 \x01(\x03\"\x15\n\x13RecordBackupRequest\"\x16\n\x14RecordBackupResponse\"I\n\x13RecordStatusRequest\x12\x32\n\x06status\x18\x01 \x01(\x0b\x32\".mailraft.internal.v1.BackupStatus\"\x16\n\x14RecordStatusResponse\"\x86\x02\n\x15\x43reateRestoredRequest\x12\x15\n\rvalidate_only\x18\x01 \x01(\x08\x12\x12\n\naccount_id\x18\x02 \x01(\t\x12\x13\n\x0bquota_bytes\x18\x03 \x01(\x04\x12\x16\n\x0equota_messages\x18\x04 \x01(\x04\x12\x33\n\nattributes\x18\x05 \x03(\x0b\x32\x1f.mailraft.internal.v1.Attribute\x12\x1a\n\x12undelete_window_ms\x18\x06 \x01(\x04\x12\x15\n\rrestore_epoch\x18\x07 \x01(\r\x12\x19\n\x11last_uid_validity\x18\x08 \x01(\r\x12\x12\n\nrequest_id\x18\t \x01(\x0c\"\x18\n\x16\x43reateRestoredResponse\"<\n\nLogSegment\x12.\n\x06shards\x18\x01 \x03(\x0b\x32\x1e.mailraft.internal.v1.ShardLog\"\xb8\x01\n\x08ShardLog\x12\r\n\x05group\x18\x01 \x01(\r\x12/\n\x07\x65ntries\x18\x02 \x03(\x0b\x32\x1e.mailraft.internal.v1.LogEntry\x12\x12\n\nlast_index\x18\x03 \x01(\x04\x12\x1d\n\x15\x63onfiguration_version\x18\x04 \x01(\x04\x12\x0f\n\x07time_ms\x18\x05 \x01(\x03\x12(\n\x06origin\x18\x06 \x01(\x0b\x32\x18.mailraft.v1.ShardOrigin2\xb0\t\n\rBackupService\x12m\n\tReadShard\x12&.mailraft.internal.v1.ReadShardRequest\x1a\'.mailraft.internal.v1.ReadShardResponse\"\r\xaa\xaa\xd2\x1b\x08\x08\x0b\x12\x02\x05\x07\x18\x01\x30\x01\x12g\n\x07ReadLog\x12$.mailraft.internal.v1.ReadLogRequest\x1a%.mailraft.internal.v1.ReadLogResponse\"\r\xaa\xaa\xd2\x1b\x08\x08\x0b\x12\x02\x05\x07\x18\x01\x30\x01\x12s\n\x0cReadContents\x12).mailraft.internal.v1.ReadContentsRequest\x1a*.mailraft.internal.v1.ReadContentsResponse\"\n\xaa\xaa\xd2\x1b\x05\x08\x0b\x12\x01\x05\x30\x01\x12\x89\x01\n\x14ReadDivergencePoints\x12\x31.mailraft.internal.v1.ReadDivergencePointsRequest\x1a\x32.mailraft.internal.v1.ReadDivergencePointsResponse\"\n\xaa\xaa\xd2\x1b\x05\x08\x0b\x12\x01\x05\x12q\n\x0cRepairBodies\x12).mailraft.internal.v1.RepairBodiesRequest\x1a*.mailraft.internal.v1.RepairBodiesResponse\"\n\xaa\xaa\xd2\x1b\x05\x08\x0b\x12\x01\x05\x12u\n\rReplaceBodies\x12*.mailraft.internal.v1.ReplaceBodiesRequest\x1a+.mailraft.internal.v1.ReplaceBodiesResponse\"\x0b\xaa\xaa\xd2\x1b\x06\x08\x0b\x12\x02\x05\x07\x12{\n\x0fRenewStoreToken\x12,.mailraft.internal.v1.RenewStoreTokenRequest\x1a-.mailraft.internal.v1.RenewStoreTokenResponse\"\x0b\xaa\xaa\xd2\x1b\x06\x08\x0b\x12\x02\x05\x07\x12r\n\x0cRecordBackup\x12).mailraft.internal.v1.RecordBackupRequest\x1a*.mailraft.internal.v1.RecordBackupResponse\"\x0b\xaa\xaa\xd2\x1b\x06\x08\x0b\x12\x02\x05\x07\x12r\n\x0cRecordStatus\x12).mailraft.internal.v1.RecordStatusRequest\x1a*.mailraft.internal.v1.RecordStatusResponse\"\x0b\xaa\xaa\xd2\x1b\x06\x08\x0b\x12\x02\x05\x07\x12w\n\x0e\x43reateRestored\x12+.mailraft.internal.v1.CreateRestoredRequest\x1a,.mailraft.internal.v1.CreateRestoredResponse\"\n\xaa\xaa\xd2\x1b\x05\x08\x0b\x12\x01\x05\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -43,8 +43,8 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_BACKUPSERVICE'].methods_by_name['ReadLog']._serialized_options = b'\252\252\322\033\010\010\013\022\002\005\007\030\001'
   _globals['_BACKUPSERVICE'].methods_by_name['ReadContents']._loaded_options = None
   _globals['_BACKUPSERVICE'].methods_by_name['ReadContents']._serialized_options = b'\252\252\322\033\005\010\013\022\001\005'
-  _globals['_BACKUPSERVICE'].methods_by_name['ReadRecoveryPoints']._loaded_options = None
-  _globals['_BACKUPSERVICE'].methods_by_name['ReadRecoveryPoints']._serialized_options = b'\252\252\322\033\005\010\013\022\001\005'
+  _globals['_BACKUPSERVICE'].methods_by_name['ReadDivergencePoints']._loaded_options = None
+  _globals['_BACKUPSERVICE'].methods_by_name['ReadDivergencePoints']._serialized_options = b'\252\252\322\033\005\010\013\022\001\005'
   _globals['_BACKUPSERVICE'].methods_by_name['RepairBodies']._loaded_options = None
   _globals['_BACKUPSERVICE'].methods_by_name['RepairBodies']._serialized_options = b'\252\252\322\033\005\010\013\022\001\005'
   _globals['_BACKUPSERVICE'].methods_by_name['ReplaceBodies']._loaded_options = None
@@ -73,42 +73,42 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_READCONTENTSRESPONSE']._serialized_end=1269
   _globals['_MESSAGECONTENT']._serialized_start=1271
   _globals['_MESSAGECONTENT']._serialized_end=1364
-  _globals['_READRECOVERYPOINTSREQUEST']._serialized_start=1366
-  _globals['_READRECOVERYPOINTSREQUEST']._serialized_end=1429
-  _globals['_READRECOVERYPOINTSRESPONSE']._serialized_start=1431
-  _globals['_READRECOVERYPOINTSRESPONSE']._serialized_end=1522
-  _globals['_ACCOUNTRECOVERYPOINTS']._serialized_start=1524
-  _globals['_ACCOUNTRECOVERYPOINTS']._serialized_end=1606
-  _globals['_REPAIRBODIESREQUEST']._serialized_start=1608
-  _globals['_REPAIRBODIESREQUEST']._serialized_end=1732
-  _globals['_REPAIRBODIESRESPONSE']._serialized_start=1734
-  _globals['_REPAIRBODIESRESPONSE']._serialized_end=1852
-  _globals['_REPLACEBODIESREQUEST']._serialized_start=1854
-  _globals['_REPLACEBODIESREQUEST']._serialized_end=1941
-  _globals['_REPLACEBODIESRESPONSE']._serialized_start=1943
-  _globals['_REPLACEBODIESRESPONSE']._serialized_end=2020
-  _globals['_STOREDPART']._serialized_start=2022
-  _globals['_STOREDPART']._serialized_end=2113
-  _globals['_RENEWSTORETOKENREQUEST']._serialized_start=2115
-  _globals['_RENEWSTORETOKENREQUEST']._serialized_end=2199
-  _globals['_RENEWSTORETOKENRESPONSE']._serialized_start=2201
-  _globals['_RENEWSTORETOKENRESPONSE']._serialized_end=2285
-  _globals['_RECORDBACKUPREQUEST']._serialized_start=2287
-  _globals['_RECORDBACKUPREQUEST']._serialized_end=2308
-  _globals['_RECORDBACKUPRESPONSE']._serialized_start=2310
-  _globals['_RECORDBACKUPRESPONSE']._serialized_end=2332
-  _globals['_RECORDSTATUSREQUEST']._serialized_start=2334
-  _globals['_RECORDSTATUSREQUEST']._serialized_end=2407
-  _globals['_RECORDSTATUSRESPONSE']._serialized_start=2409
-  _globals['_RECORDSTATUSRESPONSE']._serialized_end=2431
-  _globals['_CREATERESTOREDREQUEST']._serialized_start=2434
-  _globals['_CREATERESTOREDREQUEST']._serialized_end=2696
-  _globals['_CREATERESTOREDRESPONSE']._serialized_start=2698
-  _globals['_CREATERESTOREDRESPONSE']._serialized_end=2722
-  _globals['_LOGSEGMENT']._serialized_start=2724
-  _globals['_LOGSEGMENT']._serialized_end=2784
-  _globals['_SHARDLOG']._serialized_start=2787
-  _globals['_SHARDLOG']._serialized_end=2971
-  _globals['_BACKUPSERVICE']._serialized_start=2974
-  _globals['_BACKUPSERVICE']._serialized_end=4168
+  _globals['_READDIVERGENCEPOINTSREQUEST']._serialized_start=1366
+  _globals['_READDIVERGENCEPOINTSREQUEST']._serialized_end=1431
+  _globals['_READDIVERGENCEPOINTSRESPONSE']._serialized_start=1433
+  _globals['_READDIVERGENCEPOINTSRESPONSE']._serialized_end=1528
+  _globals['_ACCOUNTDIVERGENCEPOINTS']._serialized_start=1530
+  _globals['_ACCOUNTDIVERGENCEPOINTS']._serialized_end=1616
+  _globals['_REPAIRBODIESREQUEST']._serialized_start=1618
+  _globals['_REPAIRBODIESREQUEST']._serialized_end=1742
+  _globals['_REPAIRBODIESRESPONSE']._serialized_start=1744
+  _globals['_REPAIRBODIESRESPONSE']._serialized_end=1862
+  _globals['_REPLACEBODIESREQUEST']._serialized_start=1864
+  _globals['_REPLACEBODIESREQUEST']._serialized_end=1951
+  _globals['_REPLACEBODIESRESPONSE']._serialized_start=1953
+  _globals['_REPLACEBODIESRESPONSE']._serialized_end=2030
+  _globals['_STOREDPART']._serialized_start=2032
+  _globals['_STOREDPART']._serialized_end=2123
+  _globals['_RENEWSTORETOKENREQUEST']._serialized_start=2125
+  _globals['_RENEWSTORETOKENREQUEST']._serialized_end=2209
+  _globals['_RENEWSTORETOKENRESPONSE']._serialized_start=2211
+  _globals['_RENEWSTORETOKENRESPONSE']._serialized_end=2295
+  _globals['_RECORDBACKUPREQUEST']._serialized_start=2297
+  _globals['_RECORDBACKUPREQUEST']._serialized_end=2318
+  _globals['_RECORDBACKUPRESPONSE']._serialized_start=2320
+  _globals['_RECORDBACKUPRESPONSE']._serialized_end=2342
+  _globals['_RECORDSTATUSREQUEST']._serialized_start=2344
+  _globals['_RECORDSTATUSREQUEST']._serialized_end=2417
+  _globals['_RECORDSTATUSRESPONSE']._serialized_start=2419
+  _globals['_RECORDSTATUSRESPONSE']._serialized_end=2441
+  _globals['_CREATERESTOREDREQUEST']._serialized_start=2444
+  _globals['_CREATERESTOREDREQUEST']._serialized_end=2706
+  _globals['_CREATERESTOREDRESPONSE']._serialized_start=2708
+  _globals['_CREATERESTOREDRESPONSE']._serialized_end=2732
+  _globals['_LOGSEGMENT']._serialized_start=2734
+  _globals['_LOGSEGMENT']._serialized_end=2794
+  _globals['_SHARDLOG']._serialized_start=2797
+  _globals['_SHARDLOG']._serialized_end=2981
+  _globals['_BACKUPSERVICE']._serialized_start=2984
+  _globals['_BACKUPSERVICE']._serialized_end=4184
 # @@protoc_insertion_point(module_scope)

@@ -312,7 +312,7 @@ class MessageContent(_message.Message):
 Global___MessageContent: _TypeAlias = MessageContent  # noqa: Y015
 
 @_typing.final
-class ReadRecoveryPointsRequest(_message.Message):
+class ReadDivergencePointsRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     GROUP_FIELD_NUMBER: _builtins.int
@@ -334,21 +334,21 @@ class ReadRecoveryPointsRequest(_message.Message):
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___ReadRecoveryPointsRequest: _TypeAlias = ReadRecoveryPointsRequest  # noqa: Y015
+Global___ReadDivergencePointsRequest: _TypeAlias = ReadDivergencePointsRequest  # noqa: Y015
 
 @_typing.final
-class ReadRecoveryPointsResponse(_message.Message):
+class ReadDivergencePointsResponse(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     ACCOUNTS_FIELD_NUMBER: _builtins.int
     @_builtins.property
-    def accounts(self) -> _containers.RepeatedCompositeFieldContainer[Global___AccountRecoveryPoints]:
+    def accounts(self) -> _containers.RepeatedCompositeFieldContainer[Global___AccountDivergencePoints]:
         """One element for each requested account, in the same order."""
 
     def __init__(
         self,
         *,
-        accounts: _abc.Iterable[Global___AccountRecoveryPoints] | None = ...,
+        accounts: _abc.Iterable[Global___AccountDivergencePoints] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
@@ -356,21 +356,21 @@ class ReadRecoveryPointsResponse(_message.Message):
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___ReadRecoveryPointsResponse: _TypeAlias = ReadRecoveryPointsResponse  # noqa: Y015
+Global___ReadDivergencePointsResponse: _TypeAlias = ReadDivergencePointsResponse  # noqa: Y015
 
 @_typing.final
-class AccountRecoveryPoints(_message.Message):
+class AccountDivergencePoints(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     POINTS_FIELD_NUMBER: _builtins.int
     @_builtins.property
-    def points(self) -> _containers.RepeatedCompositeFieldContainer[_record_pb2.RecoveryPointRecord]:
+    def points(self) -> _containers.RepeatedCompositeFieldContainer[_record_pb2.DivergencePointRecord]:
         """The oldest recovery comes first."""
 
     def __init__(
         self,
         *,
-        points: _abc.Iterable[_record_pb2.RecoveryPointRecord] | None = ...,
+        points: _abc.Iterable[_record_pb2.DivergencePointRecord] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
@@ -378,7 +378,7 @@ class AccountRecoveryPoints(_message.Message):
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___AccountRecoveryPoints: _TypeAlias = AccountRecoveryPoints  # noqa: Y015
+Global___AccountDivergencePoints: _TypeAlias = AccountDivergencePoints  # noqa: Y015
 
 @_typing.final
 class RepairBodiesRequest(_message.Message):

@@ -51,10 +51,10 @@ class BackupServiceStub:
                 request_serializer=mailraft_dot_internal_dot_v1_dot_backup__service__pb2.ReadContentsRequest.SerializeToString,
                 response_deserializer=mailraft_dot_internal_dot_v1_dot_backup__service__pb2.ReadContentsResponse.FromString,
                 _registered_method=True)
-        self.ReadRecoveryPoints = channel.unary_unary(
-                '/mailraft.internal.v1.BackupService/ReadRecoveryPoints',
-                request_serializer=mailraft_dot_internal_dot_v1_dot_backup__service__pb2.ReadRecoveryPointsRequest.SerializeToString,
-                response_deserializer=mailraft_dot_internal_dot_v1_dot_backup__service__pb2.ReadRecoveryPointsResponse.FromString,
+        self.ReadDivergencePoints = channel.unary_unary(
+                '/mailraft.internal.v1.BackupService/ReadDivergencePoints',
+                request_serializer=mailraft_dot_internal_dot_v1_dot_backup__service__pb2.ReadDivergencePointsRequest.SerializeToString,
+                response_deserializer=mailraft_dot_internal_dot_v1_dot_backup__service__pb2.ReadDivergencePointsResponse.FromString,
                 _registered_method=True)
         self.RepairBodies = channel.unary_unary(
                 '/mailraft.internal.v1.BackupService/RepairBodies',
@@ -122,7 +122,7 @@ class BackupServiceServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
-    def ReadRecoveryPoints(self, request, context):
+    def ReadDivergencePoints(self, request, context):
         """Returns what forced recoveries have recorded about some accounts, including deleted ones.
         Errors: the same as for ReadShard, and STALE_ROUTE. Nodes before 0.9.0 return UNIMPLEMENTED.
         """
@@ -199,10 +199,10 @@ def add_BackupServiceServicer_to_server(servicer, server):
                     request_deserializer=mailraft_dot_internal_dot_v1_dot_backup__service__pb2.ReadContentsRequest.FromString,
                     response_serializer=mailraft_dot_internal_dot_v1_dot_backup__service__pb2.ReadContentsResponse.SerializeToString,
             ),
-            'ReadRecoveryPoints': grpc.unary_unary_rpc_method_handler(
-                    servicer.ReadRecoveryPoints,
-                    request_deserializer=mailraft_dot_internal_dot_v1_dot_backup__service__pb2.ReadRecoveryPointsRequest.FromString,
-                    response_serializer=mailraft_dot_internal_dot_v1_dot_backup__service__pb2.ReadRecoveryPointsResponse.SerializeToString,
+            'ReadDivergencePoints': grpc.unary_unary_rpc_method_handler(
+                    servicer.ReadDivergencePoints,
+                    request_deserializer=mailraft_dot_internal_dot_v1_dot_backup__service__pb2.ReadDivergencePointsRequest.FromString,
+                    response_serializer=mailraft_dot_internal_dot_v1_dot_backup__service__pb2.ReadDivergencePointsResponse.SerializeToString,
             ),
             'RepairBodies': grpc.unary_unary_rpc_method_handler(
                     servicer.RepairBodies,
@@ -329,7 +329,7 @@ class BackupService:
             _registered_method=True)
 
     @staticmethod
-    def ReadRecoveryPoints(request,
+    def ReadDivergencePoints(request,
             target,
             options=(),
             channel_credentials=None,
@@ -342,9 +342,9 @@ class BackupService:
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/mailraft.internal.v1.BackupService/ReadRecoveryPoints',
-            mailraft_dot_internal_dot_v1_dot_backup__service__pb2.ReadRecoveryPointsRequest.SerializeToString,
-            mailraft_dot_internal_dot_v1_dot_backup__service__pb2.ReadRecoveryPointsResponse.FromString,
+            '/mailraft.internal.v1.BackupService/ReadDivergencePoints',
+            mailraft_dot_internal_dot_v1_dot_backup__service__pb2.ReadDivergencePointsRequest.SerializeToString,
+            mailraft_dot_internal_dot_v1_dot_backup__service__pb2.ReadDivergencePointsResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -52,7 +52,7 @@ class BackupServiceStub:
     without reading the bodies. Errors: the same as for ReadShard, ACCOUNT_NOT_FOUND and
     STALE_ROUTE.
     """
-    ReadRecoveryPoints: _grpc.UnaryUnaryMultiCallable[_backup_service_pb2.ReadRecoveryPointsRequest, _backup_service_pb2.ReadRecoveryPointsResponse]
+    ReadDivergencePoints: _grpc.UnaryUnaryMultiCallable[_backup_service_pb2.ReadDivergencePointsRequest, _backup_service_pb2.ReadDivergencePointsResponse]
     """Returns what forced recoveries have recorded about some accounts, including deleted ones.
     Errors: the same as for ReadShard, and STALE_ROUTE. Nodes before 0.9.0 return UNIMPLEMENTED.
     """
@@ -108,7 +108,7 @@ class BackupServiceAsyncStub(BackupServiceStub):
     without reading the bodies. Errors: the same as for ReadShard, ACCOUNT_NOT_FOUND and
     STALE_ROUTE.
     """
-    ReadRecoveryPoints: _aio.UnaryUnaryMultiCallable[_backup_service_pb2.ReadRecoveryPointsRequest, _backup_service_pb2.ReadRecoveryPointsResponse]  # type: ignore[assignment]
+    ReadDivergencePoints: _aio.UnaryUnaryMultiCallable[_backup_service_pb2.ReadDivergencePointsRequest, _backup_service_pb2.ReadDivergencePointsResponse]  # type: ignore[assignment]
     """Returns what forced recoveries have recorded about some accounts, including deleted ones.
     Errors: the same as for ReadShard, and STALE_ROUTE. Nodes before 0.9.0 return UNIMPLEMENTED.
     """
@@ -181,11 +181,11 @@ class BackupServiceServicer(metaclass=_abc_1.ABCMeta):
         """
 
     @_abc_1.abstractmethod
-    def ReadRecoveryPoints(
+    def ReadDivergencePoints(
         self,
-        request: _backup_service_pb2.ReadRecoveryPointsRequest,
+        request: _backup_service_pb2.ReadDivergencePointsRequest,
         context: _ServicerContext,
-    ) -> _typing.Union[_backup_service_pb2.ReadRecoveryPointsResponse, _abc.Awaitable[_backup_service_pb2.ReadRecoveryPointsResponse]]:
+    ) -> _typing.Union[_backup_service_pb2.ReadDivergencePointsResponse, _abc.Awaitable[_backup_service_pb2.ReadDivergencePointsResponse]]:
         """Returns what forced recoveries have recorded about some accounts, including deleted ones.
         Errors: the same as for ReadShard, and STALE_ROUTE. Nodes before 0.9.0 return UNIMPLEMENTED.
         """

@@ -418,7 +418,7 @@ class AccountTombstone(_message.Message):
 Global___AccountTombstone: _TypeAlias = AccountTombstone  # noqa: Y015
 
 @_typing.final
-class RecoveryPointRecord(_message.Message):
+class DivergencePointRecord(_message.Message):
     """How much of an account survived a forced recovery. The row outlasts the account, so that a restore
     can tell the mail that the recovery lost from the mail that was deleted afterwards.
     """
@@ -461,7 +461,7 @@ class RecoveryPointRecord(_message.Message):
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___RecoveryPointRecord: _TypeAlias = RecoveryPointRecord  # noqa: Y015
+Global___DivergencePointRecord: _TypeAlias = DivergencePointRecord  # noqa: Y015
 
 @_typing.final
 class UncommittedMessage(_message.Message):

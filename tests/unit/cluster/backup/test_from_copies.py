@@ -450,9 +450,9 @@ async def test_two_recoveries(site):
         assert await site.list_mail(name) == {"INBOX": ["first", "second"]}
 
 
-async def test_a_recovery_without_recovery_points(site, monkeypatch):
+async def test_a_recovery_without_divergence_points(site, monkeypatch):
     """Below feature level 8, messages are compared by their contents, and the restore says so."""
-    monkeypatch.setattr(feature_levels, "RECOVERY_POINTS", feature_levels.LEVEL + 1)
+    monkeypatch.setattr(feature_levels, "DIVERGENCE_POINTS", feature_levels.LEVEL + 1)
     old = await lose(site, "lost")
     await site.client.expunge_messages("alice", [site.old_id])
     assert "has not recorded which messages survived" in await site.restore(old)

@@ -17,7 +17,7 @@ from mailraft.cluster.backup.restoring.shard_state import ShardState
 from mailraft.cluster.ops import kept_mail
 from mailraft.internal.v1 import recovery_service_pb2 as pb
 from mailraft.node.consensus.forcing import FORCED_VERSION
-from mailraft.node.mailstore import recovery_points
+from mailraft.node.mailstore import divergence_points
 from mailraft.node.repair import copied_mail
 from mailraft.v1.cluster_pb2 import ClusterMap
 from mailraft.wire import errors
@@ -50,12 +50,12 @@ class OldShard(ShardState):
         return [each.message for each in outcome.stored]
 
     def force(self):
-        """Return alice's recovery points, if only her creation is known to be committed."""
+        """Return alice's divergence points, if only her creation is known to be committed."""
         view = self.view.pin()
         view.apply(
-            recovery_points.compute_effects(self.committed, view, history=1, previous_history=0)
+            divergence_points.compute_effects(self.committed, view, history=1, previous_history=0)
         )
-        return recovery_points.read_points(view, "alice")
+        return divergence_points.read_points(view, "alice")
 
     async def compare(self, points) -> tuple:
         """Return the snapshot of alice, her identity, and her comparison with an empty account."""
@@ -116,7 +116,7 @@ async def test_all_parts_of_a_large_account_in_a_kept_copy_are_checked(monkeypat
         shards=[{"id": 1, "configuration_version": FORCED_VERSION}],
         slots=[{"shard": 1, "last_slot": SLOTS - 1}],
     )
-    nodes.fetch_recovery_points = mock.AsyncMock(return_value={"alice": OldShard().force()})
+    nodes.fetch_divergence_points = mock.AsyncMock(return_value={"alice": OldShard().force()})
     client = mock.AsyncMock()
     client.get_account.side_effect = errors.AccountNotFoundError("for a test")
     client.get_alias.side_effect = errors.AliasNotFoundError("for a test")

@@ -22,7 +22,7 @@ ACCOUNTS_PER_READ_MAX: Final = 200
 def compute_effects(
     committed: View, surviving: View, *, history: int, previous_history: int
 ) -> tuple[Effect, ...]:
-    """Return the writes that store a recovery point for each account of a shard.
+    """Return the writes that store a divergence point for each account of a shard.
 
     `committed` is the state after the last entry that is known to be committed, and `surviving` is
     the state after the whole log.
@@ -33,7 +33,7 @@ def compute_effects(
         before = record_pb2.AccountRecord.FromString(stored or b"")
         if before.creation_index != account.creation_index:
             before.Clear()
-        point = record_pb2.RecoveryPointRecord(
+        point = record_pb2.DivergencePointRecord(
             format=rules.FORMAT,
             history=history,
             previous_history=previous_history,
@@ -44,21 +44,21 @@ def compute_effects(
             for message in _iter_messages(surviving, prefix, before.next_message):
                 point.uncommitted.add(message=message.message, sha256=message.sha256)
         row = point.SerializeToString(deterministic=True)
-        effects.append(Put(keys.recovery_point(prefix, history), row))
+        effects.append(Put(keys.divergence_point(prefix, history), row))
     return tuple(effects)
 
 
-def read_points(view: View, account_id: str) -> list[record_pb2.RecoveryPointRecord]:
-    """Return the recovery points of all accounts that have had a name, oldest first."""
-    start = keys.recovery_points(account_key_prefix(account_id))
+def read_points(view: View, account_id: str) -> list[record_pb2.DivergencePointRecord]:
+    """Return the divergence points of all accounts that have had a name, oldest first."""
+    start = keys.divergence_points(account_key_prefix(account_id))
     rows = view.scan(start, keys.prefix_end(start))
-    return [record_pb2.RecoveryPointRecord.FromString(value) for _, value in rows]
+    return [record_pb2.DivergencePointRecord.FromString(value) for _, value in rows]
 
 
 def delete_slots(txn: Transaction, first: int, end: int) -> None:
-    """Delete the recovery points in a half-open range of slots."""
-    start = keys.recovery_points(keys.U16.pack(first))
-    stop = keys.recovery_points(keys.U16.pack(end))
+    """Delete the divergence points in a half-open range of slots."""
+    start = keys.divergence_points(keys.U16.pack(first))
+    stop = keys.divergence_points(keys.U16.pack(end))
     # In a shard without any, the effects must equal those of the releases that record none.
     if next(txn.scan(start, stop), None) is not None:
         txn.delete_range(start, stop)
