@@ -42,6 +42,7 @@ class FileSeries:
         self._name = name
         self._pattern = re.compile(rf"{name}-([0-9]+)\.jsonl")
         self._newest = 0  # This is 0 until the directory has been read.
+        self._first_written = 0
 
     def get_path(self, number: int) -> Path:
         return self._directory / f"{self._name}-{number:06d}.jsonl"
@@ -59,6 +60,7 @@ class FileSeries:
         file_max_bytes = _compute_file_max_bytes(max_bytes)
         private_files.make_directory(self._directory)
         self._newest = self._newest or max(self.list_numbers(), default=1)
+        self._first_written = self._first_written or self._newest
         with suppress(FileNotFoundError):
             if self.get_path(self._newest).stat().st_size >= file_max_bytes:
                 self._newest += 1
@@ -79,6 +81,14 @@ class FileSeries:
         finally:
             os.close(file)
         return count
+
+    def sync(self) -> None:
+        """Make the lines that have been appended since the start durable."""
+        for number in self.list_numbers():
+            if 0 < self._first_written <= number:
+                with self.get_path(number).open("rb") as file:
+                    os.fsync(file.fileno())
+        private_files.sync_directory(self._directory)
 
     def list_surplus(self, max_bytes: int) -> list[Path]:
         """Return the oldest files, without which the series fits in `max_bytes`."""

@@ -129,8 +129,11 @@ class DeletionLogWriter:
             if self._is_open or any(self._queues.values()):
                 self._flush()
             if self._is_open and not self._gaps:
-                for marker in self._markers:
-                    with suppress(OSError):  # The next start then reports a gap.
+                with suppress(OSError):  # The next start then reports a gap.
+                    # A power failure must not lose records after the markers have gone.
+                    self.main.sync()
+                    self.bulk.sync()
+                    for marker in self._markers:
                         marker.unlink()
         finally:
             self._files_lock.release()
