@@ -83,7 +83,10 @@ def _print_report(session: CommandSession, account: str, report: DeletionLogRepo
     if report.records:
         session.print_table(_HEADERS, [_format_record(each) for each in report.records])
     if not any(each["account"] for each in report.records):
-        print_text(f"The logs have no record of an account with the exact ID {account}.")
+        print_text(
+            f"The logs have no record of an account with the exact ID {account} in this period. "
+            "They do not know aliases or other spellings; `mailraft account list` shows the IDs."
+        )
     print_text("")
     rows: list[tuple[object, ...]] = [(each.node, each.start or "-") for each in report.logs]
     session.print_table(("NODE", "LOG BEGINS"), rows)
