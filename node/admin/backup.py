@@ -150,10 +150,9 @@ class BackupService(backup_service_pb2_grpc.BackupServiceServicer):
     ) -> pb.ReadDivergencePointsResponse:
         response = pb.ReadDivergencePointsResponse()
         try:
-            if len(request.account_ids) > divergence_points.ACCOUNTS_PER_READ_MAX:
-                raise errors.BadFieldError(
-                    f"account_ids: must have at most {divergence_points.ACCOUNTS_PER_READ_MAX} items"
-                )
+            count_max = divergence_points.ACCOUNTS_PER_READ_MAX
+            if len(request.account_ids) > count_max:
+                raise errors.BadFieldError(f"account_ids: must have at most {count_max} items")
             await self._catch_up(request.group)
             view = self._store.view(request.group)
             for account_id in request.account_ids:
@@ -195,9 +194,8 @@ class BackupService(backup_service_pb2_grpc.BackupServiceServicer):
             throttle = Throttle(self._budget)
             repair = LocalBodyRepair(self._store, request.group, self._run_in_thread, throttle)
             response = await repair.run(request)
-            self._check_owned(
-                request.group, request.account_id
-            )  # After a split, the messages would seem not to exist.
+            # After a split, the messages would seem not to exist.
+            self._check_owned(request.group, request.account_id)
             if request.copies:
                 await self._runtime.wait_durable()
         except errors.MailraftError as error:

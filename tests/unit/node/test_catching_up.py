@@ -134,7 +134,7 @@ async def test_a_renewal_does_not_fail_the_watch_of_a_peer(tmp_path: Path) -> No
             node.address = without_tls
         credentials = Credentials(tmp_path, "node-1")
         follower = MapFollower(ClusterMaps(cluster_map, 1), credentials, on_exit=mock.Mock())
-        _, watch = follower.declare_tasks(mock.Mock(), mock.Mock())
+        _, watch, _ = follower.declare_tasks(mock.Mock(), mock.Mock(), mock.Mock())
         await watch.run_round()
         (tmp_path / "node-1.pem").rename(tmp_path / "node-1.pem.old")
         await watch.run_round()

@@ -22,6 +22,18 @@ NODES = [
 ]
 
 
+def build_runtime(store, host):
+    """Return the parts of a Runtime that opening a replica needs."""
+    return SimpleNamespace(
+        store=store,
+        host=host,
+        replicas={},
+        unreadable_replicas={},
+        changes=ReplicaChanges(),
+        observe_command=lambda *_: None,
+    )
+
+
 def test_only_replicas_of_the_damaged_store_count_as_lost() -> None:
     """A replica that was placed on a damaged node while it was down is new, and can be promoted."""
     before = mapfile.make(NODES, 8)
@@ -37,9 +49,7 @@ def test_only_replicas_of_the_damaged_store_count_as_lost() -> None:
     )
     store, host = SimDisk(node=4), RaftHost(4, seed=1)
     maps = ClusterMaps(current, 4, stored_map=before)
-    runtime = SimpleNamespace(
-        store=store, host=host, replicas={}, unreadable_replicas={}, changes=ReplicaChanges()
-    )
+    runtime = build_runtime(store, host)
     ReplicaManager(maps, cast("Any", runtime), rebuilds=True).start()
     assert held
     for group in held:
@@ -69,9 +79,7 @@ def test_a_shard_that_moved_away_and_back_while_the_node_was_down(seen) -> None:
         ClusterMaps(current, node, stored_map=current if seen else before),
     ):
         host = RaftHost(node, seed=1)
-        runtime = SimpleNamespace(
-            store=store, host=host, replicas={}, unreadable_replicas={}, changes=ReplicaChanges()
-        )
+        runtime = build_runtime(store, host)
         hosting = ReplicaManager(maps, runtime)
         hosting.start()
     hosting.apply_map(lambda _: False)
@@ -117,8 +125,7 @@ async def test_a_new_replica_is_opened_only_after_it_and_the_map_are_durable(tmp
         record("open")
         work()
 
-    runtime = SimpleNamespace(store=store, host=host, replicas={}, unreadable_replicas={})
-    runtime.changes = ReplicaChanges()
+    runtime = build_runtime(store, host)
     runtime.wait_durable = wait_durable
     runtime.run_between_steps = run_between_steps
     hosting = ReplicaManager(maps, runtime)

@@ -19,7 +19,7 @@ from mailraft.cluster.backup.create import create
 from mailraft.cluster.backup.format.store import DirectoryStore
 from mailraft.cluster.backup.node_client import BackupNodeClient
 from mailraft.cluster.backup.restoring.account import read_account
-from mailraft.cluster.backup.restoring.recovery import _find_reason_to_skip
+from mailraft.cluster.backup.restoring.lost_account import describe_old_account, find_successor
 from mailraft.cluster.backup.restoring.replay import load_shard
 from mailraft.cluster.backup.restoring.restore import restore_cluster
 from mailraft.internal.v1 import clock_pb2, record_pb2
@@ -260,7 +260,9 @@ async def test_a_deleted_account_from_a_wrong_date_is_not_taken_for_lost(host, t
     await host.jump(-YEAR_MS)
     await client.delete_account("gone")
     with load_shard(store, manifest, 1) as shard:
-        assert "deleted" in await _find_reason_to_skip(client, read_account(shard, "gone"))
+        snapshot = read_account(shard, "gone")
+        _, reason = await find_successor(client, snapshot, describe_old_account(snapshot, []))
+    assert "deleted" in reason
 
 
 async def test_a_cursor_from_a_wrong_date_misses_no_change(host):

@@ -29,6 +29,7 @@ LABELS = {"door", "command", "method", "item", "level", "code", "reason"} | {
     "shard",
     "node",
     "peer",
+    "zone",
     "transport",
     "outcome",
     "family",
