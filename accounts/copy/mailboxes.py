@@ -67,6 +67,7 @@ class MailboxPlanner:
         self._plan = MailboxPlan()
         self._matched: set[str] = set()
         self._matched_by_path: set[str] = set()
+        self._withheld: set[str] = set()  # The originals that the policy has kept from a merge.
         # The parent id, in the source, and the name of each mailbox that is to be created.
         self._created: set[tuple[str, str]] = set()
 
@@ -135,7 +136,9 @@ class MailboxPlanner:
             found = None if parent_id is None else self._by_path.get((parent_id, name))
             if found is None:
                 return
-            if found.id not in self._matched:
+            if policy.may_merge is not None and not policy.may_merge(original.id, found.id):
+                self._withheld.add(original.id)
+            elif found.id not in self._matched:
                 is_too_old = found.uid_validity <= original.uid_validity
                 is_comparable = original.uid_validity <= self._plan.uid_validity_floor
                 if not (policy.is_mirror and is_too_old and is_comparable and found.uid_next > 1):
@@ -172,7 +175,10 @@ class MailboxPlanner:
         )
         self._created.add((original.parent_id, wanted.name))
         if wanted.name != original.name:
-            notes.append(f"{original.name!r} was restored as {wanted.name!r}: the name is in use")
+            reason = "the name is in use"
+            if original.id in self._withheld:
+                reason = "the mailbox of that name is shared with others"
+            notes.append(f"{original.name!r} was restored as {wanted.name!r}: {reason}")
         holders = (each for each in self._current.values() if each.role == original.role)
         if original.role and (holder := next(holders, None)):
             wanted.role = _NO_ROLE
@@ -187,8 +193,8 @@ class MailboxPlanner:
         if self._policy.same_account:
             if copy.id in self._matched_by_path and original.total_messages:
                 plan.notes.append(
-                    f"the messages of {original.name!r} were restored into the newer mailbox of "
-                    "that name"
+                    f"the messages of {original.name!r} were restored into the newer mailbox "
+                    + ("of that name" if copy.name == original.name else repr(copy.name))
                 )
             elif self._policy.is_partial and copy.name != original.name:
                 plan.notes.append(f"{original.name!r} has been renamed to {copy.name!r} since")

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 
 from mailraft.wire.data_kinds import Operation
@@ -23,6 +23,9 @@ class CopyPolicy:
     is_partial: bool = False
     # The target cluster's ages in milliseconds, by mailbox role.
     default_ages: Mapping[int, int] = field(default_factory=dict)
+    # With `keep`, this is given the ids of an original mailbox and of a target's mailbox at its
+    # path. If it returns False, the two are not merged, and the original gets another name.
+    may_merge: Callable[[str, str], bool] | None = None
 
     @property
     def is_mirror(self) -> bool:

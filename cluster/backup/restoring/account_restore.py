@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from mailraft.accounts.addresses.directory import FORWARD_ATTRIBUTE, forwarding_targets
 from mailraft.accounts.copy.journal import AppendJournal
@@ -81,15 +81,16 @@ class AccountRestore:
         start_state: str = "",
         journal: AppendJournal | None = None,
         creation: str = "",
+        may_merge: Callable[[str, str], bool] | None = None,
     ) -> tuple[AccountRestoreResult, account_pb2.Account | None]:
         """Restore a source into the account `live`, or else create the account `name` for it.
 
         Returns the result and the account, which a dry run may lack. A new account gets `creation`
-        as its attribute CREATION.
+        as its attribute CREATION. CopyPolicy describes `may_merge`.
         """
         client = self.target.client
         snapshot = source.snapshot
-        policy = self._choose_policy(snapshot, name, live)
+        policy = replace(self._choose_policy(snapshot, name, live), may_merge=may_merge)
         if live is None:
             await check_not_alias(client, snapshot.account_id, name)
         if self.dry_run:

@@ -25,6 +25,7 @@ from mailraft.cluster.backup.restoring.comparison import (
     select_point,
 )
 from mailraft.cluster.backup.restoring.lost_source import LostMailSource
+from mailraft.cluster.backup.restoring.readers import LostRevocationError, ReaderComparison
 from mailraft.cluster.backup.restoring.renamed import NameIsAliasError
 from mailraft.cluster.backup.restoring.shard_state import ShardState
 from mailraft.common.concurrency import run_concurrently
@@ -42,6 +43,7 @@ CONCURRENT_CALLS: Final = 16
 ACCOUNT_ERRORS: Final = (
     CopySupersededError,
     DamagedBackupError,
+    LostRevocationError,
     NameIsAliasError,
     errors.AccountExistsError,
     errors.AccountNotFoundError,
@@ -113,7 +115,7 @@ class LostAccountRestore:
     async def write(self, name: str, live: Account | None) -> AccountRestoreResult:
         """Restore into the account `live`, or else into a new account with the given name.
 
-        Raises CopySupersededError or the errors of `restore_account`.
+        Raises CopySupersededError, LostRevocationError or the errors of `restore_account`.
         """
         for _ in range(ATTEMPTS_MAX):
             try:
@@ -131,15 +133,25 @@ class LostAccountRestore:
         comparison = await compare_account(target.client, target.nodes, self.old, messages, live)
         client = target.client
         current = None
+        readers = None
         if live is not None:
             client = client.for_incarnation(name, live.incarnation)
             await self._omit_repeated(client, name, comparison)
             if self.old.is_same(live):
                 current = await client.list_mailboxes(name, consistency=Consistency.LINEARIZABLE)
-        source = LostMailSource(self.snapshot, self.old, comparison, client, name, current)
+            # Any other account is the operator's choice, and its grants only cause a note.
+            if name == self.old.account_id and self.old.is_continued_by(live):
+                readers = await ReaderComparison.read(client, self.snapshot, self.old, current)
+                readers.check_account_grants(comparison.missing)
+        source = LostMailSource(self.snapshot, self.old, comparison, client, name, current, readers)
         has_ledger = target.map.feature_level >= feature_levels.DOCUMENTS
         result, live = await self.restore.write_source(
-            source, name, live, journal=source if has_ledger else None, creation=self.old.origin
+            source,
+            name,
+            live,
+            journal=source if has_ledger else None,
+            creation=self.old.origin,
+            may_merge=source.may_merge,
         )
         result.deleted += comparison.deleted
         result.notes += source.notes

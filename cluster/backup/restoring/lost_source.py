@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
+from typing import Final
 
 from mailraft.accounts.copy.mailboxes import format_restored_name
 from mailraft.accounts.copy.source import DamagedMessageError, SourceScan, fetch_live_body
@@ -12,11 +13,15 @@ from mailraft.client.calls import INBOX_ID
 from mailraft.cluster.backup.restoring.account import AccountSnapshot
 from mailraft.cluster.backup.restoring.comparison import LostMailComparison, OldAccount
 from mailraft.cluster.backup.restoring.ledger import LedgerEntry
+from mailraft.cluster.backup.restoring.readers import ReaderComparison
 from mailraft.cluster.backup.restoring.snapshot_source import BackupSnapshotSource
 from mailraft.internal.v1 import record_pb2
 from mailraft.v1.mailbox_pb2 import Mailbox
 from mailraft.v1.message_pb2 import Message
 from mailraft.wire import documents, errors, tokens
+
+# A substitute has the number of its mailbox plus this offset, which no account reaches.
+_SUBSTITUTE_OFFSET: Final = 2**31
 
 
 class LostMailSource(BackupSnapshotSource):
@@ -24,7 +29,8 @@ class LostMailSource(BackupSnapshotSource):
 
     The messages that still exist are included, because their flags may have been lost. The source
     is also the AppendJournal of its restore. `current` has the mailboxes of the account `name`, if
-    that is the same incarnation, and is otherwise None.
+    that is the same incarnation, and is otherwise None. With `readers`, what the lost changes have
+    added to a mailbox that would expose it is in an unshared substitute for that mailbox.
     """
 
     def __init__(
@@ -35,21 +41,33 @@ class LostMailSource(BackupSnapshotSource):
         client: AsyncClient,
         name: str,
         current: Sequence[Mailbox] | None,
+        readers: ReaderComparison | None = None,
     ) -> None:
         super().__init__(snapshot)
         self._old = old
         self._comparison = comparison
         self._client = client
         self._name = name
+        self._readers = readers
+        self._exposed = {} if readers is None else readers.exposed
+        self._substituted: dict[str, str] = {}  # The ID of the mailbox for that of each substitute.
         self.notes: list[str] = []
         self.damaged: set[int] = set()  # These are the numbers of the messages that were skipped.
         self._select_mailboxes(current)
+        self._add_substitutes()
 
     def iter_messages(self) -> Iterator[tuple[Message, record_pb2.MessageRecord]]:
         comparison = self._comparison
         for message, record in super().iter_messages():
             if record.message in comparison.missing or record.message in comparison.present:
-                yield message, record
+                self._divert(message, record)
+                if message.memberships:
+                    yield message, record
+
+    def may_merge(self, mailbox_id: str, live_id: str) -> bool:
+        """Return whether a live mailbox may receive the mail of an old one at the same path."""
+        old_id = self._substituted.get(mailbox_id, mailbox_id)
+        return self._readers is None or not self._readers.has_new_readers(old_id, live_id)
 
     def describe(self) -> SourceScan:
         return replace(super().describe(), documents=self._select_documents())
@@ -140,6 +158,54 @@ class LostMailSource(BackupSnapshotSource):
         mailbox.name = name
         mailbox.ClearField("role")
 
+    def _add_substitutes(self) -> None:
+        """Add an unshared mailbox beside each exposed one that would receive a message."""
+        if not self._exposed:
+            return
+        receiving = set()
+        with_missing = set()
+        comparison = self._comparison
+        for message, record in super().iter_messages():
+            if record.message in comparison.missing:
+                with_missing.update(self._list_exposing(message, record))
+            elif record.message in comparison.present and record.message not in comparison.lost:
+                receiving.update(self._list_exposing(message, record))
+        for mailbox in list(self.mailboxes):
+            substitute = Mailbox(
+                id=_format_substitute_id(mailbox.id),
+                name=format_restored_name(mailbox.name),
+                parent_id=mailbox.parent_id,
+                uid_validity=mailbox.uid_validity,
+                subscribed=True,
+                created_modseq=self._old.point.modseq + 1,
+            )
+            is_settled = self._build_mailbox_entry(substitute) in comparison.ledger
+            if mailbox.id in with_missing or (mailbox.id in receiving and not is_settled):
+                self.mailboxes.append(substitute)
+                self.selected[substitute.id] = substitute
+                self._substituted[substitute.id] = mailbox.id
+                self.notes.append(
+                    f"{mailbox.name!r} is shared with others who could not read its lost mail, so "
+                    f"that is in {substitute.name!r}; repeat any revocation that was lost"
+                )
+
+    def _list_exposing(self, message: Message, record: record_pb2.MessageRecord) -> list[str]:
+        """Return the exposed mailboxes to which the lost changes may have added a message."""
+        if record.modseq <= self._old.point.modseq:
+            return []
+        # The ID of a lost message may belong to another message now.
+        is_lost = record.message in self._comparison.lost
+        exposed = (e.mailbox_id for e in message.memberships if e.mailbox_id in self._exposed)
+        return [each for each in exposed if is_lost or message.id not in self._exposed[each]]
+
+    def _divert(self, message: Message, record: record_pb2.MessageRecord) -> None:
+        """Replace the memberships that would expose a message with those in the substitutes."""
+        for mailbox_id in self._list_exposing(message, record):
+            [membership] = [each for each in message.memberships if each.mailbox_id == mailbox_id]
+            membership.mailbox_id = _format_substitute_id(mailbox_id)
+            if membership.mailbox_id not in self.selected:
+                message.memberships.remove(membership)
+
     def _select_documents(self) -> list[str]:
         names = []
         for name, record in self._documents.items():
@@ -174,3 +240,7 @@ class LostMailSource(BackupSnapshotSource):
             return await fetch_live_body(self._client, self._name, tokens.format_message_id(number))
         except (errors.DataLossError, errors.ColdStorageUnavailableError):
             return None
+
+
+def _format_substitute_id(mailbox_id: str) -> str:
+    return tokens.format_mailbox_id(tokens.parse_mailbox_id(mailbox_id) + _SUBSTITUTE_OFFSET)

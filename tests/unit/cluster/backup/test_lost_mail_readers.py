@@ -1,0 +1,160 @@
+"""Tests that a restore after a forced recovery shows lost mail to nobody who could not read it."""
+
+from __future__ import annotations
+
+import pytest
+
+from mailraft.accounts.shares.names import to_grantee
+from mailraft.client import NewMessage
+from mailraft.cluster.backup.create import create
+from mailraft.cluster.backup.format.store import DirectoryStore
+from mailraft.v1.rights_pb2 import Grant
+from recovered_site import RecoveredSite, build_message
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture
+async def site(tmp_path):
+    """Yield a site with the accounts alice and pat."""
+    async with RecoveredSite(tmp_path) as site:
+        await site.client.create_account("alice")
+        site.pat = to_grantee(await site.client.create_account("pat"))
+        yield site
+
+
+async def grant(site, mailbox_id, rights="lr", account="alice"):
+    """Replace the rights of pat in a mailbox, or in the whole account if the ID is empty."""
+    change = Grant(mailbox_id=mailbox_id, grantee=site.pat, rights=rights)
+    await site.client.set_rights(account, [change])
+
+
+async def create_mailbox(site, name, **options):
+    """Create a mailbox for alice, and return its ID."""
+    return (await site.client.create_mailbox("alice", name, **options)).id
+
+
+async def append(site, mailbox_id, subject):
+    """Append a message to a mailbox of alice, and return its ID."""
+    [stored] = await site.client.append("alice", [NewMessage(build_message(subject))], mailbox_id)
+    return stored.message_id
+
+
+async def save_source(site, has_backup):
+    """Return the option that names a source with the current state."""
+    if not has_backup:
+        return f"--from-copy {await site.save()}"
+    async with site.open_target() as target:
+        await create(target.nodes, DirectoryStore(site.directory / "store", create=True))
+    return f"--store {site.directory / 'store'}"
+
+
+async def test_lost_mail_is_not_merged_into_a_mailbox_with_other_readers(site):
+    """The namesake has survived its deletion, is newer, or has inherited its grant."""
+    pub = await create_mailbox(site, "Pub")
+    team = await create_mailbox(site, "Team")
+    await grant(site, pub)
+    await grant(site, team)
+    await site.cut()
+    await site.client.delete_mailbox("alice", pub)
+    for name in ("Pub", "Both", "Same"):
+        last = await create_mailbox(site, name)
+        await append(site, last, name)
+    await grant(site, last)
+    for name in ("Child", "Only"):
+        child = await create_mailbox(site, name, parent_id=team)
+        await grant(site, child, "")
+        await append(site, child, name)
+    old = await site.save()
+    await site.recover()
+    shared = {pub, team, await create_mailbox(site, "Child", parent_id=team)}
+    for name in ("Both", "Both (restored)", "Same"):
+        mailbox_id = await create_mailbox(site, name)
+        await grant(site, mailbox_id)
+        shared.add(mailbox_id)
+    assert "'Pub (restored)': the mailbox of that name is shared" in await site.restore(old)
+    assert "appended=0" in await site.restore(old)
+    assert await site.list_mail("alice") == {
+        "INBOX": [],
+        "Pub": [],
+        "Pub (restored)": ["Pub"],
+        "Both": [],
+        "Both (restored)": [],
+        "Both (restored 2)": ["Both"],
+        "Same": ["Same"],
+        "Team": [],
+        "Team/Child": [],
+        "Team/Child (restored)": ["Child"],
+        "Team/Only": ["Only"],
+    }
+    assert {each.mailbox_id for each in await site.client.list_rights("alice")} == shared
+
+
+@pytest.mark.parametrize("has_backup", [False, True])
+async def test_a_lost_revocation_diverts_what_was_added_to_the_mailbox(site, has_backup):
+    """A survivor stays where it was shared already, and a later grant is the owner's choice."""
+    [inbox] = [each.id for each in await site.client.list_mailboxes("alice")]
+    pub, kept, later = [await create_mailbox(site, each) for each in ("Pub", "Kept", "Later")]
+    for each in (inbox, pub, kept):
+        await grant(site, each)
+    flagged = await append(site, pub, "flagged")
+    moved = await append(site, later, "moved")
+    await site.cut()
+    await grant(site, inbox, "")
+    await grant(site, pub, "l")
+    await grant(site, kept, "lrs")
+    await site.client.modify_keywords("alice", [flagged], add=["$flagged"])
+    await site.client.move_messages("alice", [moved], pub, source=later)
+    for each in (inbox, kept, later):
+        await append(site, each, "lost")
+    line = f"restore account alice --before-recovery {await save_source(site, has_backup)}"
+    await site.recover()
+    await grant(site, later)
+    assert "INBOX (restored): 1 messages" in (await site.run(f"{line} --dry-run")).output
+    assert "so that is in 'INBOX (restored)'" in (await site.run(line)).output
+    assert "appended=0" in (await site.run(line)).output
+    assert await site.list_mail("alice") == {
+        "INBOX": [],
+        "INBOX (restored)": ["lost"],
+        "Pub": ["flagged"],
+        "Pub (restored)": ["moved"],
+        "Kept": ["lost"],
+        "Later": ["lost"],
+    }
+    assert (await site.client.get_message("alice", flagged)).keywords == ["$flagged"]
+    grants = await site.client.list_rights("alice")
+    assert {each.mailbox_id for each in grants} == {inbox, pub, kept, later}
+
+
+@pytest.mark.parametrize("has_backup", [False, True])
+async def test_a_lost_revocation_for_the_whole_account_must_be_repeated_first(site, has_backup):
+    """The account bob is shared only after the recovery, and is restored at once."""
+    await site.client.create_account("bob")
+    await grant(site, "")
+    await site.cut()
+    await grant(site, "", "")
+    await site.deliver("alice", "lost")
+    await site.deliver("bob", "lost")
+    source = await save_source(site, has_backup)
+    await site.recover()
+    await grant(site, "", account="bob")
+    for accounts in ("alice", "--all"):
+        result = await site.run(f"restore account {accounts} --before-recovery {source}", status=1)
+        assert "mailraft share revoke alice pat" in result.output
+    assert await site.list_mail("alice") == {"INBOX": []}
+    assert await site.list_mail("bob") == {"INBOX": ["lost"]}
+    await site.run("share revoke alice pat")
+    await site.run(f"restore account --all --before-recovery {source}")
+    assert await site.list_mail("alice") == {"INBOX": ["lost"]}
+
+
+async def test_the_grants_of_another_account_cause_a_note(site):
+    """The operator has chosen that account."""
+    await site.cut()
+    await site.deliver("alice", "lost")
+    old = await site.save()
+    await site.recover()
+    await site.client.create_account("bob")
+    await grant(site, "", account="bob")
+    assert "bob shares mailboxes" in await site.restore(old, "alice --into bob")
+    assert await site.list_mail("bob") == {"INBOX": ["lost"]}
