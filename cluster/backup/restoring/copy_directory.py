@@ -143,7 +143,8 @@ def open_copy_directory(
             except StoreLockedError:
                 if len(databases) == 1:
                     raise CopyDirectoryError(
-                        f"{database} belongs to a running node", "stop that node first"
+                        f"{database} belongs to a running node, which has no kept copies",
+                        "try another old node, or stop this one if it is from before the recovery",
                     ) from None
                 result.notes.append(f"{database} was not read, because its node is running")
             except READ_ERRORS as error:

@@ -8,7 +8,7 @@ from typing import Final
 
 from mailraft.accounts.copy.mailboxes import format_restored_name
 from mailraft.accounts.copy.source import DamagedMessageError, SourceScan, fetch_live_body
-from mailraft.client import AsyncClient, DocumentChange
+from mailraft.client import AsyncClient, DocumentChange, paths
 from mailraft.client.calls import INBOX_ID
 from mailraft.cluster.backup.restoring.account import AccountSnapshot
 from mailraft.cluster.backup.restoring.comparison import LostMailComparison, OldAccount
@@ -48,6 +48,7 @@ class LostMailSource(BackupSnapshotSource):
         self._comparison = comparison
         self._client = client
         self._name = name
+        self._current = current or ()
         self._readers = readers
         self._exposed = {} if readers is None else readers.exposed
         self._substituted: dict[str, str] = {}  # The ID of the mailbox for that of each substitute.
@@ -68,6 +69,19 @@ class LostMailSource(BackupSnapshotSource):
         """Return whether a live mailbox may receive the mail of an old one at the same path."""
         old_id = self._substituted.get(mailbox_id, mailbox_id)
         return self._readers is None or not self._readers.has_new_readers(old_id, live_id)
+
+    def split_paths(self) -> dict[str, tuple[str, ...]]:
+        """Return the current path of each surviving mailbox, and place the others below those."""
+        live_paths = paths.split_paths(self._current)
+        existing = {(each.id, each.uid_validity) for each in self._current}
+        old_paths = super().split_paths()
+        result: dict[str, tuple[str, ...]] = {}
+        for each in sorted(self.mailboxes, key=lambda mailbox: len(old_paths[mailbox.id])):
+            if (each.id, each.uid_validity) in existing:
+                result[each.id] = live_paths[each.id]
+            else:
+                result[each.id] = (*result.get(each.parent_id, ()), each.name)
+        return result
 
     def describe(self) -> SourceScan:
         return replace(super().describe(), documents=self._select_documents())

@@ -16,14 +16,14 @@ SUBJECTS_PER_MAILBOX_MAX = 20
 class MailboxPreview:
     """One mailbox of a backup, and the messages that a restore would add to it."""
 
-    mailbox: str  # The path at the time of the backup.
+    mailbox: str  # The path at the time of the backup, or the current one after a recovery.
     messages: int = 0
     subjects: list[str] = field(default_factory=list)  # Those of the first messages, in UID order.
 
 
 def preview_mailboxes(source: BackupSnapshotSource, index: CopyIndex) -> list[MailboxPreview]:
     """Describe the pending memberships in an index, sorted by the paths of their mailboxes."""
-    names, previews = paths.split_paths(source.mailboxes), []
+    names, previews = source.split_paths(), []
     for mailbox_id in sorted(source.selected, key=names.__getitem__):
         preview = MailboxPreview(paths.SEPARATOR.join(names[mailbox_id]))
         for page in index.iter_pending(mailbox_id):

@@ -94,6 +94,10 @@ class BackupSnapshotSource:
             if message.memberships:
                 yield message, record
 
+    def split_paths(self) -> dict[str, tuple[str, ...]]:
+        """Return the path under which a dry run shows each mailbox, by id."""
+        return paths.split_paths(self.mailboxes)
+
     def read_record(self, message: message_pb2.Message) -> record_pb2.MessageRecord:
         """Return the stored record of one of the messages."""
         return self.snapshot.read_message(tokens.parse_message_id(message.id))

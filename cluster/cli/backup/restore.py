@@ -59,7 +59,7 @@ _BACKUP_FAILURE = _Failure(
 )
 _COPY_FAILURE = _Failure(
     "RESTORE_INCOMPLETE",
-    "the rest is not affected; for what is unreadable, try another old node or the backup",
+    "the rest is not affected; the reason is given above for each of them",
 )
 
 AtOption = Annotated[
@@ -451,7 +451,7 @@ def _report_problems(
         for problem in problems:
             print_text(problem, err=True)
     if problems:
-        message = f"{len(problems)} messages or accounts could not be restored intact"
+        message = f"{len(problems)} messages or accounts could not be restored"
         fail(session.output, failure.reason, message, failure.hint, ExitCode.FAILED)
 
 

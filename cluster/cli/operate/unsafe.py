@@ -132,10 +132,10 @@ async def drop_copies(session: CommandSession, dry_run: DryRunOption = False) ->
 
     `recover` deletes nothing: the copies that it did not use stay in the nodes' data directories.
     They may hold the only copy of lost messages. The command compares each copy with the cluster,
-    and warns if it has mail that the cluster lacks or cannot be checked. Restore such mail first,
-    with `mailraft restore account --from-copy`. Nodes also fetch missing bodies from the copies, so
-    the command is rejected while a node does not respond, a replica is being repaired, or a shard
-    lacks a quorum.
+    and warns if it has messages that the cluster lacks or cannot be checked. Restore them first,
+    with `mailraft restore account --from-copy`, whose dry run also finds lost Sieve scripts and
+    flags. Nodes also fetch missing bodies from the copies, so the command is rejected while a node
+    does not respond, a replica is being repaired, or a shard lacks a quorum.
 
     Example: mailraft unsafe drop-copies --dry-run
     """
@@ -143,8 +143,13 @@ async def drop_copies(session: CommandSession, dry_run: DryRunOption = False) ->
         plan = await recoverer.make_plan()
         kept = [plan.format_location(node, name) for node, name in plan.kept]
         document: dict[str, object] = {"kept": kept, "copies": []}
+        silent = [plan.name(each) for each in plan.unreachable]
+        document["silent"] = silent
         if not kept:
-            session.print_result("there are no copies to drop", document)
+            line = "there are no copies to drop"
+            if silent:
+                line += f" on the nodes that responded; {', '.join(silent)} did not respond"
+            session.print_result(line, document)
             return
         if plan.lost:
             names = _format_shard_names(plan.lost)
@@ -180,11 +185,21 @@ async def _check_copies(session: CommandSession, plan: RecoveryPlan) -> list[dic
             documents.append({"copy": location, "state": found.state, **asdict(found)})
             if session.output is Output.TABLE:
                 print_text(f"{location} {found.describe()}")
+            restore = (
+                f"mailraft restore account --all --before-recovery --from-copy DATA_DIR/{name}"
+            )
             if found.state != "none":
                 # Released scripts drop copies unconditionally, so this is no reason to refuse.
+                session.warn(f"dropping {location} can lose mail; first run on its host: {restore}")
+            elif session.output is Output.TABLE:
+                print_text(
+                    "  Sieve scripts, flags and folders were not compared; to check them, run on "
+                    f"its host: {restore} --dry-run"
+                )
+            if found.missing:
                 session.warn(
-                    f"dropping {location} can lose mail; first run on its host: mailraft restore "
-                    f"account --all --before-recovery --from-copy DATA_DIR/{name}"
+                    "--all skips an account that has been deleted, renamed or created again; "
+                    "restore it with --into, after which it may still be listed here"
                 )
     return documents
 

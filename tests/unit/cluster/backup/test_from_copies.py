@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import shutil
 import tracemalloc
+from dataclasses import replace
 from email.utils import formatdate
 from random import Random
 
@@ -20,6 +21,7 @@ from mailraft.client import DeleteDocument, NewMessage, PutDocument
 from mailraft.cluster.backup.create import create
 from mailraft.cluster.backup.format.store import DirectoryStore
 from mailraft.cluster.backup.restoring.from_copies import restore_from_copy
+from mailraft.cluster.ops.recovery import ForcedRecovery
 from mailraft.cluster.process import compose
 from mailraft.node.cold.access import ColdOptions
 from mailraft.node.common.interfaces import Configuration, replica_id
@@ -74,6 +76,8 @@ async def test_lost_mail_is_previewed_and_restored_once(site):
     assert before["INBOX"].items() <= (await site.list_uids("alice"))["INBOX"].items()
     [found] = await site.check_copies()
     assert found["state"] == "none"
+    output = (await site.run("unsafe drop-copies --dry-run")).output
+    assert "Sieve scripts, flags and folders were not compared" in output
 
 
 async def lose(site, *subjects):
@@ -263,6 +267,7 @@ async def test_mail_follows_a_renamed_mailbox_and_avoids_a_recreated_one(site):
     await site.client.update_mailbox("alice", ids["Renamed"], name="New")
     await site.client.delete_mailbox("alice", ids["Recreated"], force=True)
     await site.client.create_mailbox("alice", "Recreated")
+    assert "New: 1 messages\n  Renamed\n" in await site.restore(old, "--all --dry-run")
     assert "its lost mail is in 'Recreated (restored)'" in await site.restore(old)
     await site.restore(old)
     assert await site.list_mail("alice") == {
@@ -295,6 +300,7 @@ async def test_an_account_without_a_successor_is_named_and_gets_no_mail(site):
     failed = {line.partition(":")[0] for line in output.splitlines() if "were not restored" in line}
     assert failed == {"alice", "deleted", "reused", "both", "rob"}
     assert "--into anna" in output
+    assert "intact" not in output
     await site.restore(old, "reused", status=1)
     assert "not found" in await site.restore(old, "nobody", status=1)
     for name in ("reused", "both"):
@@ -307,6 +313,18 @@ async def test_an_account_without_a_successor_is_named_and_gets_no_mail(site):
     site.keep(old)
     [found] = await site.check_copies()
     assert found["missing"].keys() == {"deleted", "reused", "both", "rob"}
+    assert "restore it with --into" in (await site.run("unsafe drop-copies --dry-run")).stderr
+
+
+async def test_drop_copies_names_the_nodes_that_did_not_respond(site, monkeypatch):
+    """They are the ones that may have copies."""
+    make_plan = ForcedRecovery.make_plan
+
+    async def make_plan_with_silent_node(self):
+        return replace(await make_plan(self), unreachable=[1])
+
+    monkeypatch.setattr(ForcedRecovery, "make_plan", make_plan_with_silent_node)
+    assert "n1 did not respond" in (await site.run("unsafe drop-copies --dry-run")).output
 
 
 async def test_a_restored_account_stays_deleted(site):
@@ -552,7 +570,7 @@ async def test_directories_from_which_nothing_can_be_restored(site, tmp_path):
         tmp_path / "nowhere": "neither a kept copy nor",
         tmp_path / "foreign": "belongs to the cluster another",
         await site.save(): "no replica from before a forced recovery",
-        site.data_dir(1): "belongs to a running node",
+        site.data_dir(1): "belongs to a running node, which has no kept copies",
     }
     for directory, text in refusals.items():
         assert text in await site.restore(directory, status=2)
