@@ -28,6 +28,7 @@ from mailraft.cluster.backup.restoring.lost_source import LostMailSource
 from mailraft.cluster.backup.restoring.readers import LostRevocationError, ReaderComparison
 from mailraft.cluster.backup.restoring.renamed import NameIsAliasError
 from mailraft.cluster.backup.restoring.shard_state import ShardState
+from mailraft.cluster.backup.restoring.snapshot_source import BackupSnapshotSource
 from mailraft.common.concurrency import run_concurrently
 from mailraft.internal.v1.record_pb2 import DivergencePointRecord
 from mailraft.node.mailstore.divergence_points import ACCOUNTS_PER_READ_MAX
@@ -101,6 +102,42 @@ async def find_successor(
     if old.is_continued_by(live):
         return live, ""
     return None, "it has been created again"
+
+
+async def restore_old_mailbox(
+    restore: AccountRestore,
+    snapshot: AccountSnapshot,
+    old: OldAccount,
+    live: Account,
+    start_state: str,
+) -> AccountRestoreResult:
+    """Restore `restore.mailbox` as a whole into the successor of an old account.
+
+    Raises LostRevocationError or the errors of `restore_account`.
+    """
+    name = old.account_id
+    client = restore.target.client.for_incarnation(name, live.incarnation)
+    current = None
+    if old.is_same(live):
+        current = await client.list_mailboxes(name, consistency=Consistency.LINEARIZABLE)
+    readers = await ReaderComparison.read(client, snapshot, old, current)
+    source = BackupSnapshotSource(snapshot, restore.mailbox)
+    for mailbox in source.selected.values():
+        if mailbox.id in readers.exposed:
+            raise LostRevocationError(
+                f"{mailbox.name!r} is shared with others who could not read its lost mail",
+                "revoke their rights first, or restore without --mailbox",
+            )
+    records = (record for _, record in source.iter_messages())
+    readers.check_account_grants(each.message for each in records if not old.has_survived(each))
+    result, _ = await restore.write_source(
+        source,
+        name,
+        live,
+        start_state=start_state,
+        may_merge=lambda old_id, live_id: not readers.has_new_readers(old_id, live_id),
+    )
+    return result
 
 
 @dataclass(frozen=True, slots=True)

@@ -182,7 +182,7 @@ class LostMailSource(BackupSnapshotSource):
         for message, record in super().iter_messages():
             if record.message in comparison.missing:
                 with_missing.update(self._list_exposing(message, record))
-            elif record.message in comparison.present and record.message not in comparison.lost:
+            elif record.message in comparison.present:
                 receiving.update(self._list_exposing(message, record))
         for mailbox in list(self.mailboxes):
             substitute = Mailbox(

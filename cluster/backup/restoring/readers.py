@@ -32,7 +32,7 @@ _READING_RIGHTS: Final = frozenset("ra")
 
 
 class LostRevocationError(ClusterError):
-    """A grant for a whole account would expose mail that its grantee could not read before."""
+    """A grant would expose mail that its grantee could not read before."""
 
     reason = "LOST_REVOCATION"
 

@@ -46,6 +46,7 @@ from mailraft.cluster.backup.restoring.lost_account import (
     LostAccountRestore,
     describe_old_account,
     find_successor,
+    restore_old_mailbox,
 )
 from mailraft.cluster.backup.restoring.names import SavedNames
 from mailraft.cluster.backup.restoring.renamed import suggest_other_name
@@ -180,7 +181,7 @@ async def restore_account(
             dry_run=dry_run,
             on_progress=on_progress,
         )
-        if before_recovery and name == account_id and mailbox is None:
+        if before_recovery and name == account_id:
             result = await _restore_lost_changes(restore, snapshot, start_state)
         else:
             result = await restore.write(snapshot, name, start_state)
@@ -201,9 +202,11 @@ async def _restore_lost_changes(
     points = await restore.target.nodes.fetch_divergence_points([name])
     old = describe_old_account(snapshot, points[name])
     live, reason = await find_successor(restore.target.client, snapshot, old)
-    if reason:
+    if not reason and restore.mailbox is None:
+        return await LostAccountRestore(restore, snapshot, old).write(name, live)
+    if live is None:
         return await restore.write(snapshot, name, start_state)
-    return await LostAccountRestore(restore, snapshot, old).write(name, live)
+    return await restore_old_mailbox(restore, snapshot, old, live, start_state)
 
 
 def _has_lost_head(store: BackupStore, cluster_id: str) -> bool:

@@ -148,6 +148,25 @@ async def test_a_lost_revocation_for_the_whole_account_must_be_repeated_first(si
     assert await site.list_mail("alice") == {"INBOX": ["lost"]}
 
 
+async def test_the_restore_of_one_mailbox_exposes_nothing(site):
+    """It avoids a shared namesake, and refuses a mailbox whose revocation was lost."""
+    pub, revoked = [await create_mailbox(site, each) for each in ("Pub", "Revoked")]
+    await grant(site, pub)
+    await grant(site, revoked)
+    await site.cut()
+    await site.client.delete_mailbox("alice", pub)
+    await append(site, await create_mailbox(site, "Pub"), "private")
+    await grant(site, revoked, "")
+    await append(site, revoked, "lost")
+    line = f"restore account alice --before-recovery {await save_source(site, True)} --mailbox"
+    await site.recover()
+    for _ in range(2):
+        await site.run(f"{line} Pub")
+    assert "LOST_REVOCATION" in (await site.run(f"{line} Revoked", status=1)).output
+    mail = {"INBOX": [], "Pub": [], "Pub (restored)": ["private"], "Revoked": []}
+    assert await site.list_mail("alice") == mail
+
+
 async def test_the_grants_of_another_account_cause_a_note(site):
     """The operator has chosen that account."""
     await site.cut()
