@@ -25,8 +25,10 @@ from mailraft.cluster.backup.restoring.comparison import (
     select_point,
 )
 from mailraft.cluster.backup.restoring.lost_source import LostMailSource
+from mailraft.cluster.backup.restoring.readers import LostRevocationError, ReaderComparison
 from mailraft.cluster.backup.restoring.renamed import NameIsAliasError
 from mailraft.cluster.backup.restoring.shard_state import ShardState
+from mailraft.cluster.backup.restoring.snapshot_source import BackupSnapshotSource
 from mailraft.common.concurrency import run_concurrently
 from mailraft.internal.v1.record_pb2 import DivergencePointRecord
 from mailraft.node.mailstore.divergence_points import ACCOUNTS_PER_READ_MAX
@@ -42,6 +44,7 @@ CONCURRENT_CALLS: Final = 16
 ACCOUNT_ERRORS: Final = (
     CopySupersededError,
     DamagedBackupError,
+    LostRevocationError,
     NameIsAliasError,
     errors.AccountExistsError,
     errors.AccountNotFoundError,
@@ -101,6 +104,42 @@ async def find_successor(
     return None, "it has been created again"
 
 
+async def restore_old_mailbox(
+    restore: AccountRestore,
+    snapshot: AccountSnapshot,
+    old: OldAccount,
+    live: Account,
+    start_state: str,
+) -> AccountRestoreResult:
+    """Restore `restore.mailbox` as a whole into the successor of an old account.
+
+    Raises LostRevocationError or the errors of `restore_account`.
+    """
+    name = old.account_id
+    client = restore.target.client.for_incarnation(name, live.incarnation)
+    current = None
+    if old.is_same(live):
+        current = await client.list_mailboxes(name, consistency=Consistency.LINEARIZABLE)
+    readers = await ReaderComparison.read(client, snapshot, old, current)
+    source = BackupSnapshotSource(snapshot, restore.mailbox)
+    for mailbox in source.selected.values():
+        if mailbox.id in readers.exposed:
+            raise LostRevocationError(
+                f"{mailbox.name!r} is shared with others who could not read its lost mail",
+                "revoke their rights first, or restore without --mailbox",
+            )
+    records = (record for _, record in source.iter_messages())
+    readers.check_account_grants(each.message for each in records if not old.has_survived(each))
+    result, _ = await restore.write_source(
+        source,
+        name,
+        live,
+        start_state=start_state,
+        may_merge=lambda old_id, live_id: not readers.has_new_readers(old_id, live_id),
+    )
+    return result
+
+
 @dataclass(frozen=True, slots=True)
 class LostAccountRestore:
     """The restore of one old account. `requests` is None if its request IDs are not known."""
@@ -113,7 +152,7 @@ class LostAccountRestore:
     async def write(self, name: str, live: Account | None) -> AccountRestoreResult:
         """Restore into the account `live`, or else into a new account with the given name.
 
-        Raises CopySupersededError or the errors of `restore_account`.
+        Raises CopySupersededError, LostRevocationError or the errors of `restore_account`.
         """
         for _ in range(ATTEMPTS_MAX):
             try:
@@ -131,15 +170,25 @@ class LostAccountRestore:
         comparison = await compare_account(target.client, target.nodes, self.old, messages, live)
         client = target.client
         current = None
+        readers = None
         if live is not None:
             client = client.for_incarnation(name, live.incarnation)
             await self._omit_repeated(client, name, comparison)
             if self.old.is_same(live):
                 current = await client.list_mailboxes(name, consistency=Consistency.LINEARIZABLE)
-        source = LostMailSource(self.snapshot, self.old, comparison, client, name, current)
+            # Any other account is the operator's choice, and its grants only cause a note.
+            if name == self.old.account_id and self.old.is_continued_by(live):
+                readers = await ReaderComparison.read(client, self.snapshot, self.old, current)
+                readers.check_account_grants(comparison.missing)
+        source = LostMailSource(self.snapshot, self.old, comparison, client, name, current, readers)
         has_ledger = target.map.feature_level >= feature_levels.DOCUMENTS
         result, live = await self.restore.write_source(
-            source, name, live, journal=source if has_ledger else None, creation=self.old.origin
+            source,
+            name,
+            live,
+            journal=source if has_ledger else None,
+            creation=self.old.origin,
+            may_merge=source.may_merge,
         )
         result.deleted += comparison.deleted
         result.notes += source.notes
