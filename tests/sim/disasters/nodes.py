@@ -361,6 +361,7 @@ class FakeRuntime:
         self.copy_space = node.copy_space
         self.replicas: dict[GroupId, Replica] = {}
         self.changes = ReplicaChanges()
+        self.observe_command = lambda *_: None
         self.unreadable_replicas: dict[GroupId, str] = {}
 
     def list_stalled(self) -> dict[GroupId, str]:

@@ -62,10 +62,9 @@ class SimulatedServer:
         return (self.loop.time() - start_s) / pacing.TIME_SLICE_S
 
 
-def simulated(test):
-    """Run a test in virtual time, all of which counts as CPU time."""
+def with_virtual_cpu_time(test):
+    """Let all virtual time of a test count as CPU time."""
 
-    @in_virtual_time
     @functools.wraps(test)
     async def run(**arguments):
         with mock.patch.object(time, "thread_time", time.monotonic):
@@ -76,7 +75,8 @@ def simulated(test):
 
 @pytest.mark.parametrize("kind", ["compute", "compute_with_two_pacers", "stream"])
 @pytest.mark.parametrize("count", [1, 32])
-@simulated
+@in_virtual_time
+@with_virtual_cpu_time
 async def test_a_short_request_waits_for_one_slice(kind, count):
     """Neither the number of long requests nor its own ten steps multiply its wait."""
     server = SimulatedServer()
@@ -88,7 +88,8 @@ async def test_a_short_request_waits_for_one_slice(kind, count):
     assert sum(waits) >= 30
 
 
-@simulated
+@in_virtual_time
+@with_virtual_cpu_time
 async def test_a_request_that_only_waited_needs_no_turn():
     """Its slice expires during its I/O, but it continues in the next iteration."""
     server = SimulatedServer()
@@ -102,7 +103,8 @@ async def test_a_request_that_only_waited_needs_no_turn():
     assert server.loop.time() - start_s <= 1.5 * pacing.TIME_SLICE_S
 
 
-@simulated
+@in_virtual_time
+@with_virtual_cpu_time
 async def test_accounts_take_turns():
     """An account with one long request gets as much time as one with eight."""
     server = SimulatedServer()
@@ -114,7 +116,8 @@ async def test_accounts_take_turns():
 
 @pytest.mark.parametrize("iteration_s", [0.001, 0.03])
 @pytest.mark.parametrize(("count", "step_s"), [(8, STEP_S), (200, STEP_S), (200, 0.01)])
-@simulated
+@in_virtual_time
+@with_virtual_cpu_time
 async def test_long_requests_get_their_share_of_a_saturated_loop(iteration_s, count, step_s):
     """They neither starve nor take over, however long the iterations and their own steps are."""
     server = SimulatedServer()
@@ -132,7 +135,8 @@ async def test_long_requests_get_their_share_of_a_saturated_loop(iteration_s, co
     assert len(server.used_s) == count + 1
 
 
-@simulated
+@in_virtual_time
+@with_virtual_cpu_time
 async def test_the_tasks_of_a_pacer_share_a_turn():
     """The items of a batch resume in one iteration, so that they can share a log entry."""
     server = SimulatedServer()
@@ -149,7 +153,8 @@ async def test_the_tasks_of_a_pacer_share_a_turn():
     assert len(set(resumed)) == 1
 
 
-@simulated
+@in_virtual_time
+@with_virtual_cpu_time
 async def test_a_cancelled_wait_blocks_nobody():
     """Neither the next request nor the next use of the same pacer waits for its turn in vain."""
     pacer = Pacer()
