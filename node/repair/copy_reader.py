@@ -30,8 +30,6 @@ from mailraft.node.engine.errors import CorruptionError, EngineError, ReadFailed
 from mailraft.node.engine.files.extent import ReplicaExtent
 from mailraft.node.engine.files.kept_store import KeptStore, search_blob_files
 from mailraft.node.engine.records import encode_configuration
-from mailraft.node.repair import copied_mail
-from mailraft.node.repair.replayed_replica import ReplayedReplica
 from mailraft.node.runtime.snapshot_frames import end_to_wire, pack_to_wire
 
 HEAD: Final = struct.Struct("<BI")  # The kind of the frame, and the length of its payload.
@@ -102,6 +100,10 @@ def send(store: KeptStore, group: GroupId, last_index: int, write: FrameWriter) 
 
 def list_mail(store: KeptStore, group: GroupId, write: FrameWriter) -> None:
     """Write the accounts and the messages that a replica has after all entries of its log."""
+    # A node must start on a Python without SQLite, which these modules need.
+    from mailraft.node.repair import copied_mail  # noqa: PLC0415
+    from mailraft.node.repair.replayed_replica import ReplayedReplica  # noqa: PLC0415
+
     with closing(ReplayedReplica(store, group)) as replica:
         for response in copied_mail.list_mail(replica):
             write(MAIL, response.SerializeToString())
