@@ -62,9 +62,9 @@ class Pacer:
         task_slice.expire()
         self._end_s = await task_slice.renew()
 
-    def restart(self) -> None:
-        """Begin a full time slice at once, after the request has waited for something else."""
-        self._end_s = max(self._end_s, time.monotonic() + TIME_SLICE_S)
+    def restart(self, slices: int = 1) -> None:
+        """Begin some full time slices at once, after the request has waited for something else."""
+        self._end_s = max(self._end_s, time.monotonic() + slices * TIME_SLICE_S)
 
     def _join_task(self) -> _TaskSlice:
         # The pacers of a task would otherwise take each other's pauses for I/O.

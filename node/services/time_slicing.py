@@ -17,6 +17,10 @@ from mailraft.wire import errors
 if TYPE_CHECKING:
     from mailraft.node.services.base import HandlerCall
 
+# Without the search index, a page of a scan ends instead of pausing. With one slice, even the first
+# page of a small mailbox would often be empty.
+PAGE_SLICES = 10
+
 Result = TypeVar("Result")
 
 
@@ -83,6 +87,8 @@ class ReadScheduler:
         work: Generator[Awaitable[None] | None, None, Result],
         view: PinnableView,
         call: HandlerCall,
+        *,
+        first_slices: int = 1,
     ) -> Result:
         """Run the generator `work` in time slices, starting immediately, and return its result.
 
@@ -90,7 +96,7 @@ class ReadScheduler:
         If it yields an awaitable, the pause lasts until that is done. Raises DeadlineExceededError
         if the call's deadline passes.
         """
-        call.step.restart()
+        call.step.restart(first_slices)
         while True:
             self._pacer = call.step
             try:

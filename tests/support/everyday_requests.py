@@ -27,6 +27,7 @@ from mailraft.accounts.administration.context import AdminContext
 from mailraft.accounts.domains import cache
 from mailraft.accounts.logins import profile
 from mailraft.accounts.shares import received
+from mailraft.common import pacing
 from mailraft.common.concurrency import run_concurrently
 from mailraft.gateway.jmap.core import user as jmap_user
 from mailraft.gateway.outgoing.smtp import SmtpRelay
@@ -51,6 +52,7 @@ _POLLS = ("controller", "push subscription poll", "* queue poll")
 _DURATIONS = (
     (attempt, "_STORE_TIME_MAX_AGE_S"),
     (cache, "MAX_AGE_S"),
+    (pacing, "TIME_SLICE_S"),
     (profile, "STEP_TIMEOUT_S"),
     (received, "GROUP_DEADLINE_S"),
     (received, "NO_PUBLIC_SHARES_TTL_S"),

@@ -33,7 +33,7 @@ from mailraft.node.services.reading.page_summaries import (
 from mailraft.node.services.reading.pages import PageCache
 from mailraft.node.services.reading.search import compile_filter
 from mailraft.node.services.reading.summaries import SummaryCache
-from mailraft.node.services.time_slicing import PinnableView, ReadScheduler
+from mailraft.node.services.time_slicing import PAGE_SLICES, PinnableView, ReadScheduler
 from mailraft.v1 import message_pb2
 from mailraft.v1 import message_service_pb2 as pb
 from mailraft.wire import errors, limits, tokens
@@ -337,7 +337,7 @@ class ListingHandler:
                 work = _list_filtered(
                     view, request, record, order, cursor, count, self._scheduler.is_slice_expired
                 )
-                page = await self._scheduler.run(work, view, call)
+                page = await self._scheduler.run(work, view, call, first_slices=PAGE_SLICES)
             else:
                 if min(count, record.total_messages) > INLINE_MESSAGES_MAX:
                     row_keys = queries.list_page_keys(

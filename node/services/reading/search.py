@@ -42,7 +42,7 @@ from mailraft.node.services.reading import snippets
 from mailraft.node.services.reading.query_runner import ListIncompleteError, QueryRunner, QueryTurn
 from mailraft.node.services.reading.search_box import SearchExpander
 from mailraft.node.services.reading.text_matcher import TextMatcher
-from mailraft.node.services.time_slicing import PinnableView, ReadScheduler
+from mailraft.node.services.time_slicing import PAGE_SLICES, PinnableView, ReadScheduler
 from mailraft.v1 import message_pb2
 from mailraft.v1 import search_pb2 as pb
 from mailraft.wire import errors, feature_levels, tokens
@@ -202,8 +202,10 @@ class SearchHandler:
         call: HandlerCall,
     ) -> _FilledPage:
         """Compute a page from the records of the store, or raise ScanLimitError."""
+        first_slices = PAGE_SLICES if query.index is None else 1
         try:
-            results = await self._scheduler.run(search.search(view, query, position), view, call)
+            work = search.search(view, query, position)
+            results = await self._scheduler.run(work, view, call, first_slices=first_slices)
         except ValueError:
             raise errors.BadPageTokenError from None
         results.examined += query.threads.messages_read

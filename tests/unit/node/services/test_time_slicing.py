@@ -21,7 +21,7 @@ from mailraft.common import pacing
 from mailraft.node.services import time_slicing
 from mailraft.node.services.base import HandlerCall
 from mailraft.node.services.reading import messages
-from mailraft.v1 import batch_pb2, delivery_pb2, message_service_pb2
+from mailraft.v1 import batch_pb2, delivery_pb2, message_service_pb2, search_pb2
 from mailraft.wire.fairness.account_shares import current_account
 
 
@@ -112,3 +112,26 @@ async def test_a_page_of_messages_pauses_and_shows_one_state(selector, options, 
     assert page.state == before.state
     assert page.messages == before.messages
     assert page.bodies == before.bodies
+
+
+@pytest.mark.parametrize(
+    "request_type", [search_pb2.SearchMessagesRequest, message_service_pb2.ListMessagesRequest]
+)
+async def test_a_page_of_a_scan_lasts_for_several_slices(request_type, monkeypatch):
+    """It ends with its time, so callers would otherwise get many short or empty pages."""
+    restart = pacing.Pacer.restart
+    durations = []
+
+    def record(pacer, slices=1):
+        durations.append(slices)
+        restart(pacer, slices)
+
+    monkeypatch.setattr(pacing.Pacer, "restart", record)
+    async with start_fake_node() as (_, calls):
+        await calls.create(ALICE)
+        [[stored]] = await calls.deliver(delivery(MAIL, ALICE))
+        request = request_type(account_id=ALICE, mailbox_id=stored.memberships[0].mailbox_id)
+        request.filter.not_keyword = "$seen"
+        method = getattr(calls.messages, request_type.__name__.removesuffix("Request"))
+        assert len((await method(request)).messages) == 1
+    assert durations == [time_slicing.PAGE_SLICES]
