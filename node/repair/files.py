@@ -430,9 +430,11 @@ class FileRepairer:
             log.error("%s was damaged or deleted, and will be written again", path)
 
     def _report_unprotected(self, path: Path, error: OSError) -> None:
-        """Report a table that is missing or unreadable. A compaction may also have replaced it."""
+        """Report a table that is missing or unreadable, unless a compaction has replaced it."""
         if error.errno not in (errno.ENOENT, errno.EIO):
             raise error
+        if path.name not in self._read_tables():
+            return
         if file_status.exists(path) and not sectors.is_unreadable(path):
             log.warning("cannot write the parity file of %s: %s", path, error.strerror)
             return

@@ -560,6 +560,30 @@ def run_single_node(directory):
         repairer.finish(is_clean=True)
 
 
+@pytest.mark.usefixtures("contents")
+@pytest.mark.parametrize("is_replaced", [False, True])
+async def test_a_table_that_vanishes_during_protection_is_reported_only_if_it_is_needed(
+    tmp_path, monkeypatch, is_replaced
+):
+    """A compaction can replace a table after it was listed, which must raise no alarm."""
+    with run_single_node(tmp_path) as (store, repairer):
+        tables = set((tmp_path / "db").glob("*.sst"))
+
+        def remove_tables(*_):
+            if is_replaced:
+                fill(store, 4)
+                store.flush_memtables()
+                store.compact()
+            else:
+                min(tables).unlink()
+
+        monkeypatch.setattr(restoration, "delete_unused_parity", remove_tables)
+        await repairer.protect()
+        monkeypatch.undo()
+        assert not all(each.exists() for each in tables)
+        assert len(repairer.list_suspects()) == (0 if is_replaced else 1)
+
+
 @pytest.mark.parametrize("is_checked", [False, True])
 @pytest.mark.parametrize("pattern", ["*.blob", "*.sst", "*.log", "MANIFEST-*", "CURRENT", "*"])
 async def test_a_single_node_saves_its_deleted_files(tmp_path, contents, pattern, is_checked):
