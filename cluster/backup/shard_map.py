@@ -35,3 +35,19 @@ def iter_ancestors(cluster_map: cluster_pb2.ClusterMap, group: int) -> Iterator[
     while (origin := origins.pop(group, None)) is not None:
         group = origin.parent_shard
         yield group, origin.split_index
+
+
+def collect_possible_slots(cluster_map: cluster_pb2.ClusterMap, group: int) -> set[int]:
+    """Return the slots that a shard can have owned at any time, or all if the map lacks it.
+
+    Only a split moves slots, so these belong to the shards that have the same first ancestor.
+    """
+    roots = {}
+    for shard in cluster_map.shards:
+        ancestors = [each for each, _ in iter_ancestors(cluster_map, shard.id)]
+        roots[shard.id] = ancestors[-1] if ancestors else shard.id
+    slots: set[int] = set()
+    for each in cluster_map.slots:
+        if group not in roots or roots[each.shard] == roots[group]:
+            slots.update(range(each.first_slot, each.last_slot + 1))
+    return slots

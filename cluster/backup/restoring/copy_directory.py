@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from contextlib import ExitStack, closing, contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
 
 from mailraft.cluster.backup.format.envelope import DamagedBackupError
 from mailraft.cluster.backup.restoring.shard_state import ShardState
+from mailraft.cluster.backup.shard_map import collect_possible_slots
 from mailraft.cluster.errors import ClusterError, ExitCode
 from mailraft.common import file_status
 from mailraft.node.cold.access import OpenBucket
@@ -24,6 +25,7 @@ from mailraft.node.engine.files.kept_store import KeptStore, link_database
 from mailraft.node.engine.files.watermark import FileWatermark
 from mailraft.node.engine.store import WATERMARK_FILE
 from mailraft.node.mailstore.cold import rows as cold_rows
+from mailraft.node.mailstore.splits import ownership
 from mailraft.node.repair.replayed_replica import ReplayedReplica
 from mailraft.objects.encryption import (
     SEGMENT_BYTES,
@@ -32,6 +34,7 @@ from mailraft.objects.encryption import (
     UnknownKeyError,
 )
 from mailraft.objects.s3 import BucketError
+from mailraft.v1.cluster_pb2 import ClusterMap
 
 READ_ERRORS = (EngineError, LogCorruptError, OSError)
 
@@ -46,8 +49,14 @@ class CopyDirectoryError(ClusterError):
 class CopiedShard(ShardState):
     """A shard in a kept copy, after all entries of its log. `bucket` has its cold bodies."""
 
-    def __init__(self, replica: ReplayedReplica, group: int, bucket: OpenBucket | None) -> None:
-        super().__init__(group)
+    def __init__(
+        self,
+        replica: ReplayedReplica,
+        group: int,
+        assigned: Collection[int],
+        bucket: OpenBucket | None,
+    ) -> None:
+        super().__init__(group, assigned)
         self._replica = replica
         self._bucket = bucket
         self.damage = replica.damage
@@ -106,11 +115,18 @@ class StoredReplica:
     def is_witness(self) -> bool:
         return is_witness(self.extent.replica)
 
+    def has_slot(self, cluster_map: ClusterMap, slot: int) -> bool:
+        """Return whether the applied state owns a slot. Raises any of READ_ERRORS."""
+        stored = ownership.read_slots(self.store.view(self.group))
+        return slot in stored and slot in collect_possible_slots(cluster_map, self.group)
+
     @contextmanager
-    def open(self, bucket: OpenBucket | None) -> Iterator[CopiedShard]:
+    def open(self, cluster_map: ClusterMap, bucket: OpenBucket | None) -> Iterator[CopiedShard]:
         """Apply the rest of the log for the duration of the block. Raises any of READ_ERRORS."""
+        # The state of a shard does not record which slots it had when the cluster was created.
+        assigned = collect_possible_slots(cluster_map, self.group)
         with closing(ReplayedReplica(self.store, self.group)) as replica:
-            yield CopiedShard(replica, self.group, bucket)
+            yield CopiedShard(replica, self.group, assigned, bucket)
 
 
 @dataclass(slots=True)

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import shlex
 from collections.abc import Callable, Collection, Iterator
-from contextlib import closing
+from contextlib import AbstractContextManager, aclosing, closing
+from functools import partial
 from pathlib import Path
 
 from mailraft.cluster.backup.restoring.account import (
@@ -14,6 +15,7 @@ from mailraft.cluster.backup.restoring.account import (
 )
 from mailraft.cluster.backup.restoring.account_restore import AccountRestore
 from mailraft.cluster.backup.restoring.account_writer import RestoreTarget
+from mailraft.cluster.backup.restoring.base_backups import NotArchivedError
 from mailraft.cluster.backup.restoring.comparison import (
     OldAccount,
     compare_account,
@@ -34,6 +36,7 @@ from mailraft.cluster.backup.restoring.lost_account import (
     find_changed,
     find_successor,
 )
+from mailraft.cluster.backup.restoring.old_grantees import OldGrantees
 from mailraft.cluster.backup.restoring.recovery import (
     RecoveryRestoreResult,
     collect_recovered_slots,
@@ -43,8 +46,10 @@ from mailraft.cluster.backup.shard_map import count_recoveries_of
 from mailraft.cluster.backup.time_format import format_time
 from mailraft.node.cold.access import OpenBucket
 from mailraft.node.mailstore.queries.documents import scan_names
+from mailraft.v1.cluster_pb2 import ClusterMap
 from mailraft.wire import reserved_attributes
 from mailraft.wire.documents import FORMER_NAMES
+from mailraft.wire.slots import compute_slot
 
 
 async def restore_from_copy(
@@ -77,33 +82,50 @@ async def restore_from_copy(
         dry_run=dry_run,
         on_progress=on_progress,
     )
-    run = _CopyRestore(restore, account_ids, into)
     histories = count_recoveries(target, target.map.cluster_id)
     with open_copy_directory(directory, target.map.cluster_id, scratch_directory) as opened:
-        run.result.notes += opened.notes
-        run.result.failed += opened.problems
         # A shard that only the old site has split off is not in the map.
         newest = max(histories.values())
         replicas = [e for e in opened.replicas if e.history < histories.get(e.group, newest)]
         if not replicas and not opened.problems:
             message = f"{directory} has no replica from before a forced recovery"
             raise CopyDirectoryError("; ".join([message, *opened.notes]), "try another old node")
-        for replica in replicas:
-            await run.restore_replica(replica, bucket)
+        grantees = OldGrantees(target, None, partial(_open_owner, target.map, replicas))
+        run = _CopyRestore(restore, account_ids, into, grantees)
+        run.result.notes += opened.notes
+        run.result.failed += opened.problems
+        async with aclosing(grantees):
+            for replica in replicas:
+                await run.restore_replica(replica, bucket)
     run.report_gaps(recovered_slots)
     return run.result
+
+
+def _open_owner(
+    cluster_map: ClusterMap, replicas: list[StoredReplica], name: str
+) -> AbstractContextManager[CopiedShard]:
+    """Open the most advanced replica that stores an account, or raise NotArchivedError."""
+    for each in replicas:
+        if not each.is_witness and each.has_slot(cluster_map, compute_slot(name)):
+            return each.open(cluster_map, None)
+    raise NotArchivedError("this directory has no replica of its shard")
 
 
 class _CopyRestore:
     """One run of `restore_from_copy`."""
 
     def __init__(
-        self, restore: AccountRestore, account_ids: Collection[str] | None, into: str
+        self,
+        restore: AccountRestore,
+        account_ids: Collection[str] | None,
+        into: str,
+        grantees: OldGrantees,
     ) -> None:
         self._restore = restore
         self._target = restore.target
         self._account_ids = account_ids
         self._into = into
+        self._grantees = grantees
         self._unseen = set(account_ids or ())
         self._slots: set[int] = set()  # The replicas that were read have owned these slots.
         self.result = RecoveryRestoreResult()
@@ -117,7 +139,7 @@ class _CopyRestore:
             )
             return
         try:
-            with replica.open(bucket) as shard:
+            with replica.open(self._target.map, bucket) as shard:
                 if shard.damage:
                     self.result.failed.append(f"{label} lacks its newest changes: {shard.damage}")
                 await self._restore_shard(shard)
@@ -184,7 +206,7 @@ class _CopyRestore:
             if reason:
                 await self._report_skipped(snapshot, old, reason)
                 return
-        restore = LostAccountRestore(self._restore, snapshot, old, requests)
+        restore = LostAccountRestore(self._restore, snapshot, old, self._grantees, requests)
         self.result.accounts.append(await restore.write(self._into or old.account_id, live))
 
     async def _report_skipped(

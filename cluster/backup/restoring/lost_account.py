@@ -25,6 +25,7 @@ from mailraft.cluster.backup.restoring.comparison import (
     select_point,
 )
 from mailraft.cluster.backup.restoring.lost_source import LostMailSource
+from mailraft.cluster.backup.restoring.old_grantees import OldGrantees
 from mailraft.cluster.backup.restoring.readers import LostRevocationError, ReaderComparison
 from mailraft.cluster.backup.restoring.renamed import NameIsAliasError
 from mailraft.cluster.backup.restoring.shard_state import ShardState
@@ -110,6 +111,7 @@ async def restore_old_mailbox(
     old: OldAccount,
     live: Account,
     start_state: str,
+    grantees: OldGrantees,
 ) -> AccountRestoreResult:
     """Restore `restore.mailbox` as a whole into the successor of an old account.
 
@@ -120,7 +122,7 @@ async def restore_old_mailbox(
     current = None
     if old.is_same(live):
         current = await client.list_mailboxes(name, consistency=Consistency.LINEARIZABLE)
-    readers = await ReaderComparison.read(client, snapshot, old, current)
+    readers = await ReaderComparison.read(client, snapshot, old, current, grantees)
     source = BackupSnapshotSource(snapshot, restore.mailbox)
     for mailbox in source.selected.values():
         if mailbox.id in readers.exposed:
@@ -147,6 +149,7 @@ class LostAccountRestore:
     restore: AccountRestore
     snapshot: AccountSnapshot
     old: OldAccount
+    grantees: OldGrantees
     requests: deliveries.DeliveryIndex | None = None
 
     async def write(self, name: str, live: Account | None) -> AccountRestoreResult:
@@ -178,7 +181,9 @@ class LostAccountRestore:
                 current = await client.list_mailboxes(name, consistency=Consistency.LINEARIZABLE)
             # Any other account is the operator's choice, and its grants only cause a note.
             if name == self.old.account_id and self.old.is_continued_by(live):
-                readers = await ReaderComparison.read(client, self.snapshot, self.old, current)
+                readers = await ReaderComparison.read(
+                    client, self.snapshot, self.old, current, self.grantees
+                )
                 readers.check_account_grants(comparison.missing)
         source = LostMailSource(self.snapshot, self.old, comparison, client, name, current, readers)
         has_ledger = target.map.feature_level >= feature_levels.DOCUMENTS

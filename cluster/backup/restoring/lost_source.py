@@ -202,6 +202,8 @@ class LostMailSource(BackupSnapshotSource):
                     f"{mailbox.name!r} is shared with others who could not read its lost mail, so "
                     f"that is in {substitute.name!r}; repeat any revocation that was lost"
                 )
+                assert self._readers is not None, "only they can expose a mailbox"
+                self.notes += self._readers.list_reasons(mailbox.id)
 
     def _list_exposing(self, message: Message, record: record_pb2.MessageRecord) -> list[str]:
         """Return the exposed mailboxes to which the lost changes may have added a message."""

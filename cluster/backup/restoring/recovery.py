@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection
-from contextlib import closing
+from contextlib import aclosing, closing
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
@@ -27,6 +27,7 @@ from mailraft.cluster.backup.restoring.lost_account import (
     find_changed,
     find_successor,
 )
+from mailraft.cluster.backup.restoring.old_grantees import OldGrantees
 from mailraft.cluster.backup.restoring.replay import RestoredShard, reconstruct_shard
 from mailraft.cluster.backup.restoring.restore import count_recoveries
 from mailraft.cluster.backup.restoring.snapshot_source import list_unreadable
@@ -76,6 +77,7 @@ async def restore_lost_mail(
     for name in account_ids or ():
         if not any(compute_slot(name) in each for each in slots.values()):
             result.notes.append(f"{name} was skipped, because its shard had no forced recovery")
+    grantees = OldGrantees.from_backup(target, store, cluster_id, scratch_directory)
     for group, remaining in slots.items():
         if account_ids is not None:
             remaining.intersection_update(map(compute_slot, account_ids))
@@ -94,9 +96,9 @@ async def restore_lost_mail(
                 on_progress=on_progress,
             )
             try:
-                async with enter_store(store, reconstruction) as shard:
+                async with enter_store(store, reconstruction) as shard, aclosing(grantees):
                     names = await call_store(store, select, shard)
-                    await _restore_shard(restore, shard, names, result)
+                    await _restore_shard(restore, shard, names, grantees, result)
                     remaining.difference_update(shard.collect_slots())
                     result.notes += [each for each in shard.notes if each not in result.notes]
             except (DamagedBackupError, NotStoredError, NotArchivedError) as error:
@@ -131,7 +133,11 @@ def _list_unreadable(
 
 
 async def _restore_shard(
-    restore: AccountRestore, shard: RestoredShard, names: list[str], result: RecoveryRestoreResult
+    restore: AccountRestore,
+    shard: RestoredShard,
+    names: list[str],
+    grantees: OldGrantees,
+    result: RecoveryRestoreResult,
 ) -> None:
     with closing(DeliveryIndex()) as requests:
         # For a few accounts, it is not worth downloading the request IDs of the whole shard.
@@ -139,13 +145,14 @@ async def _restore_shard(
             changed = await find_changed(restore.target.nodes, shard, names)
             requests.load(shard.view, {each.account_id: each.point.modseq for each in changed})
         for name in names:
-            await _restore_one(restore, shard, name, requests, result)
+            await _restore_one(restore, shard, name, grantees, requests, result)
 
 
 async def _restore_one(
     restore: AccountRestore,
     shard: RestoredShard,
     name: str,
+    grantees: OldGrantees,
     requests: DeliveryIndex,
     result: RecoveryRestoreResult,
 ) -> None:
@@ -161,7 +168,7 @@ async def _restore_one(
             f"{name} was skipped, because {reason}; to restore it anyway, name it alone"
         )
         return
-    account_restore = LostAccountRestore(restore, snapshot, old, requests)
+    account_restore = LostAccountRestore(restore, snapshot, old, grantees, requests)
     try:
         result.accounts.append(await account_restore.write(name, live))
     except ACCOUNT_ERRORS as error:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from contextlib import AbstractContextManager, AsyncExitStack, suppress
+from contextlib import AbstractContextManager, AsyncExitStack, aclosing, suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
@@ -49,6 +49,7 @@ from mailraft.cluster.backup.restoring.lost_account import (
     restore_old_mailbox,
 )
 from mailraft.cluster.backup.restoring.names import SavedNames
+from mailraft.cluster.backup.restoring.old_grantees import OldGrantees
 from mailraft.cluster.backup.restoring.renamed import suggest_other_name
 from mailraft.cluster.backup.restoring.replay import RestoredShard, reconstruct_shard
 from mailraft.cluster.backup.restoring.rights import SavedRights
@@ -182,7 +183,9 @@ async def restore_account(
             on_progress=on_progress,
         )
         if before_recovery and name == account_id:
-            result = await _restore_lost_changes(restore, snapshot, start_state)
+            grantees = OldGrantees.from_backup(target, store, cluster_id, scratch_directory)
+            async with aclosing(grantees):
+                result = await _restore_lost_changes(restore, snapshot, start_state, grantees)
         else:
             result = await restore.write(snapshot, name, start_state)
         is_asked_to_keep = keep_new or before_recovery or into or mailbox is not None
@@ -195,7 +198,7 @@ async def restore_account(
 
 
 async def _restore_lost_changes(
-    restore: AccountRestore, snapshot: AccountSnapshot, start_state: str
+    restore: AccountRestore, snapshot: AccountSnapshot, start_state: str, grantees: OldGrantees
 ) -> AccountRestoreResult:
     """Restore what a recovery has lost, or the whole account if that has been deleted since."""
     name = snapshot.account_id
@@ -203,10 +206,10 @@ async def _restore_lost_changes(
     old = describe_old_account(snapshot, points[name])
     live, reason = await find_successor(restore.target.client, snapshot, old)
     if not reason and restore.mailbox is None:
-        return await LostAccountRestore(restore, snapshot, old).write(name, live)
+        return await LostAccountRestore(restore, snapshot, old, grantees).write(name, live)
     if live is None:
         return await restore.write(snapshot, name, start_state)
-    return await restore_old_mailbox(restore, snapshot, old, live, start_state)
+    return await restore_old_mailbox(restore, snapshot, old, live, start_state, grantees)
 
 
 def _has_lost_head(store: BackupStore, cluster_id: str) -> bool:

@@ -8,6 +8,7 @@ from mailraft.accounts.shares.names import to_grantee
 from mailraft.client import NewMessage
 from mailraft.cluster.backup.create import create
 from mailraft.cluster.backup.format.store import DirectoryStore
+from mailraft.cluster.backup.shard_map import find_shard
 from mailraft.v1.rights_pb2 import Grant
 from recovered_site import RecoveredSite, build_message
 
@@ -146,6 +147,87 @@ async def test_a_lost_revocation_for_the_whole_account_must_be_repeated_first(si
     await site.run("share revoke alice pat")
     await site.run(f"restore account --all --before-recovery {source}")
     assert await site.list_mail("alice") == {"INBOX": ["lost"]}
+
+
+@pytest.fixture
+async def shared_site(tmp_path):
+    """Yield a site of three shards, where alice shares one folder with each grantee."""
+    async with RecoveredSite(tmp_path, shards=3) as site:
+        for name in ("alice", "pat", "kim", "lee", "sam"):
+            await site.client.create_account(name)
+        members = {
+            "left": "pat kim",
+            "gone": "kim",
+            "with-lee": "lee",
+            "same": "kim",
+            "more": "kim",
+        }
+        for group, users in members.items():
+            await site.run(f"group create {group}")
+            await site.run(f"group add {group} {users}")
+        site.folders = {}
+        for identifier in ("lee", "kim", *(f"group:{each}" for each in members)):
+            name = identifier.removeprefix("group:")
+            site.folders[name] = await create_mailbox(site, name)
+            await site.run(f"share grant alice {identifier} --mailbox {name}")
+        yield site
+
+
+@pytest.mark.parametrize("has_backup", [False, True])
+async def test_a_lost_removal_or_deletion_of_a_reader_counts_as_a_revocation(
+    shared_site, has_backup
+):
+    """A member who joins after the recovery, or in the lost changes, diverts nothing."""
+    site = shared_site
+    await site.cut()
+    await site.run("group remove left pat")
+    await site.run("group add more sam")
+    await site.client.delete_account("$group:gone", force=True)
+    await site.client.delete_account("lee", force=True)
+    for mailbox_id in site.folders.values():
+        await append(site, mailbox_id, "lost")
+    line = f"restore account alice --before-recovery {await save_source(site, has_backup)}"
+    await site.recover()
+    await site.run("group add same sam")
+    assert "may have removed pat from group:left" in (await site.run(f"{line} --dry-run")).output
+    output = (await site.run(line)).output
+    assert "group:with-lee includes lee, and lee was deleted or renamed in the lost" in output
+    mail = await site.list_mail("alice")
+    diverted = {f"{each} (restored)" for each in ("left", "gone", "with-lee", "lee")}
+    assert {name for name in mail if mail[name]} == {"kim", "same", "more", *diverted}
+
+
+async def test_a_group_that_reads_the_whole_account_needs_its_removals_first(shared_site):
+    """Once the removal is repeated, the mail goes where it was."""
+    site = shared_site
+    await site.run("share grant alice group:left")
+    await site.cut()
+    await site.run("group remove left pat")
+    await site.deliver("alice", "lost")
+    old = await site.save()
+    await site.recover()
+    assert "removed pat from group:left" in await site.restore(old, status=1)
+    assert not any((await site.list_mail("alice")).values())
+    await site.run("group remove left pat")
+    await site.restore(old)
+    assert (await site.list_mail("alice"))["INBOX"] == ["lost"]
+
+
+async def test_a_grantee_whose_shard_is_not_in_the_copy_gets_no_lost_mail(shared_site):
+    """Nothing shows whether the lost changes have removed a member."""
+    site = shared_site
+    await site.cut()
+    await append(site, site.folders["same"], "lost")
+    old = await site.save()
+    await site.recover()
+    [other] = {find_shard(site.map, "$group:same")} - {find_shard(site.map, "alice")}
+    with site.open_store(old) as store:
+        store.remove_group(other)
+        store.flush()
+    output = await site.restore(old)
+    assert "no replica of its shard" in output
+    assert f"shard {other} must be restored from another node" in output
+    assert (await site.list_mail("alice"))["same (restored)"] == ["lost"]
 
 
 async def test_the_restore_of_one_mailbox_exposes_nothing(site):
