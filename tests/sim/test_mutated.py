@@ -11,6 +11,8 @@ from tests.contract import mutation as contract_mutants
 from tests.sim import mutation as raft_mutants
 from tests.sim.cold import mutants as cold_mutants
 from tests.sim.cold import split_histories
+from tests.sim.disasters import mutants as disaster_mutants
+from tests.sim.splits.test_split_histories import MUTANTS as SPLIT_MUTANTS
 from tests.support.mutated import BrokenMutantError, mutated
 
 from mailraft.node.consensus import forcing
@@ -42,10 +44,15 @@ def test_mutants_of_the_nightly_suites_match_the_source() -> None:
     """The commit that changes a mutated line must also update its mutant."""
     targets = [(f"node.mailstore.{each.module}", each.old) for each in contract_mutants.MUTANTS]
     targets += [(f"node.{module}", old) for module, old, _ in split_histories.MUTANTS]
+    targets += [(f"node.{module}", old) for module, old, *_ in SPLIT_MUTANTS.values()]
     targets += [(module, old) for each in cold_mutants.MUTANTS for module, old, _ in each.changes]
     for mutant in raft_mutants.MUTANTS:
         for module, changes in mutant.changes().items():
             targets += [(f"node.consensus.{module}", old) for old, _ in changes]
+    for mutant in (*disaster_mutants.WITNESS_MUTANTS, *disaster_mutants.REPAIR_MUTANTS):
+        if getattr(mutant.reintroduce, "func", None) is mutated:
+            module, *changes = mutant.reintroduce.args
+            targets += [(module.removeprefix("mailraft."), old) for old, _ in changes]
     outdated = [
         (module, old)
         for module, old in targets

@@ -23,7 +23,7 @@ MUTANTS = {
     "replace a fork with an empty replica": (
         "runtime.hosting", "members is not None and replica in members.voters", "False", 0
     ),
-    "compact the commit away": ("consensus.snapshots", "if self.holds_log:", "if False:", 17),
+    "compact the commit away": ("consensus.snapshots", "if self.holds_log or", "if", 17),
     LOST_COMMIT: (
         "runtime.splitter", "if child and slot <= record.last_slot:", "if False:", 0
     ),
