@@ -155,7 +155,3 @@ class OldGrantees:
     async def _close_oldest(self) -> None:
         oldest = next(iter(self._shards))
         await call_store(self._store, self._shards.pop(oldest).close)
-
-
-def _get_incarnation(snapshot: AccountSnapshot) -> str:
-    return to_account(snapshot.account_id, snapshot.record).incarnation
