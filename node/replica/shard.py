@@ -294,7 +294,7 @@ class Replica:
             ReplicaLaggingError: A BOUNDED read could not confirm the age of the data.
             ShuttingDownError: The replica has stopped.
         """
-        self._check_running()
+        self.check_running()
         if self.is_witness:
             raise self.lagging_error("it is a witness, which stores no mail")
         if consistency == common_pb2.CONSISTENCY_LEASE:
@@ -331,7 +331,7 @@ class Replica:
 
         Return False if the deadline passes first.
         """
-        self._check_running()
+        self.check_running()
         if not self.leadership.leading:
             # A leader sends its commit index immediately to a follower that requests a read index.
             self._refresh()
@@ -472,11 +472,12 @@ class Replica:
         leader, term = self.leadership.leader, self.leadership.term
         return rejections.make_not_leader_error(self.group, self.replica, leader, term)
 
-    # ---- internals -------------------------------------------------------------------------------
-
-    def _check_running(self) -> None:
+    def check_running(self) -> None:
+        """Raise ShuttingDownError if the replica has stopped, so that the caller tries another."""
         if self._stopped is not None:
             raise errors.ShuttingDownError(self._stopped)
+
+    # ---- internals -------------------------------------------------------------------------------
 
     def _add_watchers(self, count: int) -> None:
         self._watchers += count
@@ -484,7 +485,7 @@ class Replica:
             self._wake()
 
     def _enqueue(self, proposal: Proposal) -> PendingCommand:
-        self._check_running()
+        self.check_running()
         if not self.leadership.leading:
             raise self.not_leader_error()
         feature_levels.check(proposal.command, self._consensus.feature_level())
@@ -631,7 +632,7 @@ class Replica:
 
     def begin_change(self) -> tuple[int, asyncio.Future[CommitResult]]:
         """Return a token for a configuration change, and a future that completes on its commit."""
-        self._check_running()
+        self.check_running()
         self._token += 1
         # since_s is minus infinity because a configuration change proves nothing about read
         # freshness.

@@ -52,8 +52,10 @@ class ResolvedBlob(NamedTuple):
 def read_local(replica: Replica, row: queries.BodyRow, call: HandlerCall) -> bytes | None:
     """Return a body's compressed bytes from the local disk, or None if it has no intact copy.
 
-    `read_compressed` then looks elsewhere. Raises BLOB_CORRUPT.
+    `read_compressed` then looks elsewhere. Raises BLOB_CORRUPT or SHUTTING_DOWN.
     """
+    # A view keeps the rows of a removed replica readable, but the node no longer finds its bodies.
+    replica.check_running()
     try:
         stored = call.node.body(replica.group, row.index, row.ordinal)
     except CorruptionError:
@@ -73,8 +75,9 @@ async def read_compressed(
 ) -> bytes:
     """Return a body's compressed bytes from the local disk, cold storage or another replica.
 
-    Raises BLOB_CORRUPT or COLD_STORAGE_UNAVAILABLE. With `defer`, it raises COLD_READ_DEFERRED
-    instead of waiting for the bucket.
+    Raises BLOB_CORRUPT or COLD_STORAGE_UNAVAILABLE, and BLOB_NOT_FOUND if the blob has been deleted
+    since `row` was read. With `defer`, it raises COLD_READ_DEFERRED instead of waiting for the
+    bucket.
     """
     failed_pack, cause = b"", ""
     while (stored := read_local(replica, row, call)) is None:
@@ -96,16 +99,24 @@ async def read_compressed(
         # This replica may not know yet that the body was repacked or recalled.
         deadline_s = min(call.deadline_s, call.node.now_s() + CATCH_UP_S)
         await replica.read(common_pb2.CONSISTENCY_LINEARIZABLE, deadline_s=deadline_s)
-        if replica.view.get(keys.blob(row.index, row.ordinal)) is None:
-            raise errors.BlobNotFoundError("the blob was deleted while it was being read")
+        _check_still_stored(replica, row)
     return stored
 
 
+def _check_still_stored(replica: Replica, row: queries.BodyRow) -> None:
+    """Raise an error if a body is absent for a reason other than damage."""
+    replica.check_running()
+    if replica.view.get(keys.blob(row.index, row.ordinal)) is None:
+        raise errors.BlobNotFoundError("the blob was deleted while it was being read")
+
+
 async def _fetch_from_peer(replica: Replica, row: queries.BodyRow, call: HandlerCall) -> bytes:
+    _check_still_stored(replica, row)
     stored = None
     if isinstance(call.node, BodyRepairHost):
         stored = await call.node.fetch_body(replica.group, row.index, row.ordinal)
     if stored is None:
+        _check_still_stored(replica, row)
         cause = "it is missing or damaged, and no other replica has supplied it"
         raise blob_corrupt_error(replica, row, cause)
     return stored

@@ -19,7 +19,7 @@ from mailraft.node.services.read_levels import AccountReadView
 from mailraft.node.services.reading import blob_source
 from mailraft.v1 import message_pb2, query_pb2
 from mailraft.v1 import search_pb2 as pb
-from mailraft.wire import tokens
+from mailraft.wire import errors, tokens
 
 # The snippets of a page have at most 3 KiB each, so they fit into the margin of REPLY_MAX_BYTES.
 SNIPPETS_MAX = 100
@@ -155,10 +155,10 @@ async def _read_message(
     """Return the searched part of a message, or nothing if it was expunged after it was found."""
     try:
         row = queries.get_message_body(replica.view, account_id, record.message)
-    except MailstoreError:
+        parts = blob_source.read_range(replica, row, 0, message_text.MESSAGE_MAX_BYTES, call)
+        return b"".join([each async for each in parts])
+    except (MailstoreError, errors.BlobNotFoundError):
         return b""
-    parts = blob_source.read_range(replica, row, 0, message_text.MESSAGE_MAX_BYTES, call)
-    return b"".join([each async for each in parts])
 
 
 def _to_proto(excerpt: excerpts.Excerpt | None) -> pb.Excerpt | None:

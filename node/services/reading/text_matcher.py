@@ -13,6 +13,7 @@ from mailraft.node.replica.shard import Replica
 from mailraft.node.services.base import HandlerCall
 from mailraft.node.services.reading import blob_source, headers
 from mailraft.v1 import search_pb2 as pb
+from mailraft.wire import errors
 
 # Searching up to this much is faster than dispatching it to a worker thread.
 INLINE_MAX_BYTES = 8 * 1024
@@ -55,7 +56,10 @@ class TextMatcher:
         except MailstoreError:
             return False  # The message was expunged after the index scan.
         self.texts_read += 1
-        raw, charset = await self._read_searched(row)
+        try:
+            raw, charset = await self._read_searched(row)
+        except errors.BlobNotFoundError:
+            return False  # The message was purged while it was being read.
 
         # This can be slow, because hundreds of conditions may each scan the entire text.
         def read() -> bool:

@@ -1,4 +1,5 @@
 from typing import Any
+from unittest import mock
 
 import pytest
 from tests.unit.node.services.test_node import (
@@ -16,7 +17,10 @@ from tests.unit.node.services.test_node import (
     start_fake_node,
 )
 
+from mailraft.node.common.interfaces import Delete
+from mailraft.node.engine import keys
 from mailraft.node.services import base
+from mailraft.node.services.reading import blob_source
 from mailraft.v1 import (
     account_pb2,
     blob_pb2,
@@ -252,6 +256,51 @@ async def test_corrupt_bytes_are_never_returned(damage: str) -> None:
         download = blob_pb2.DownloadBlobRequest(account_id=ALICE, blob_id=stored.blob_id)
         error = await expect_error(calls.blobs.DownloadBlob(download).read())
         assert isinstance(error, errors.BlobCorruptError)
+
+
+@pytest.mark.parametrize("is_late", [False, True])
+@pytest.mark.parametrize("cause", ["purged", "moved"])
+async def test_a_body_that_disappears_is_not_reported_as_corrupt(cause, is_late, monkeypatch):
+    """The body goes before it is read, or while the node asks its peers for a damaged one."""
+    async with start_fake_node() as (node, calls):
+        await calls.create(ALICE)
+        [[stored]] = await calls.deliver(delivery(MAIL + BIG, ALICE))
+        shard = node.shard_of(ALICE)
+        [position] = shard.bodies
+        shard.bodies.clear()
+
+        async def disappear(*_):
+            if cause == "moved":
+                shard.replica.stop("this replica was moved to another node")
+            else:
+                shard.view.apply([Delete(keys.blob(*position))])
+
+        node.fetch_body = mock.AsyncMock(side_effect=disappear)
+        node.is_irreparable = mock.Mock()
+        if not is_late:
+            monkeypatch.setattr(blob_source, "prefetch", disappear)
+        request = blob_pb2.GetBlobRequest(account_id=ALICE, blob_id=stored.blob_id)
+        error = await expect_error(calls.blobs.GetBlob(request))
+        assert error.name == {"purged": "BLOB_NOT_FOUND", "moved": "SHUTTING_DOWN"}[cause]
+        assert node.fetch_body.called == is_late
+
+
+@pytest.mark.parametrize("by_subject", [False, True])
+async def test_a_search_survives_a_message_that_is_purged_meanwhile(by_subject, monkeypatch):
+    """The message is left out if its text decides the match, and otherwise has no excerpt."""
+    async with start_fake_node() as (_, calls):
+        await calls.create(ALICE)
+        await calls.deliver(delivery(b"Subject: pear\r\n\r\npear\r\n", ALICE))
+        read = mock.AsyncMock(side_effect=errors.BlobNotFoundError)
+        monkeypatch.setattr(blob_source, "read_body", read)
+        request = search_pb2.SearchMessagesRequest(account_id=ALICE, include_snippets=True)
+        conditions = request.filter.any_of.filters
+        if by_subject:
+            conditions.add(text={"field": search_pb2.TEXT_FIELD_SUBJECT, "value": "pear"})
+        conditions.add(text={"field": search_pb2.TEXT_FIELD_BODY, "value": "pear"})
+        response = await calls.messages.SearchMessages(request)
+        assert read.called
+        assert [each.HasField("body") for each in response.snippets] == [False] * by_subject
 
 
 async def test_no_call_returns_bytes_of_another_account() -> None:

@@ -1,4 +1,4 @@
-"""Every call stays correct across a split, whichever cluster map is stale."""
+"""Every call stays correct across a split or a move, whichever cluster map is stale."""
 
 from __future__ import annotations
 
@@ -25,10 +25,10 @@ from mailraft.node.services.reading import blob_source
 from mailraft.node.services.writing import uploads
 from mailraft.passwords.hashes import hash_password
 from mailraft.router.core.methods import METHODS, Route
-from mailraft.v1 import common_pb2, error_pb2, feed_pb2, login_pb2
+from mailraft.v1 import common_pb2, error_pb2, feed_pb2, login_pb2, search_pb2
 from mailraft.wire.slots import SLOTS
 from splitting import MIDDLE, ManualSplit, choose_names
-from three_nodes import ThreeNodes, wait_until
+from three_nodes import SHARD, ThreeNodes, wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.running_tasks("housekeeper")]
 
@@ -173,6 +173,41 @@ async def test_every_rpc_checks_ownership_after_waiting(nodes, mail, monkeypatch
         outcomes = zip(requests, await gate.split_during(nodes, *calls), strict=True)
     wrong = {method.name: outcome for (method, _), outcome in outcomes if outcome != "STALE_ROUTE"}
     assert not wrong, str(wrong)
+
+
+async def test_every_read_survives_the_removal_of_its_replica(nodes, mail, monkeypatch):
+    """A read that has begun on a replica either succeeds, or sends its caller to another one."""
+    reads = [each for each in await build_requests(mail) if each[0].route is Route.READ]
+    text = {"text": {"field": search_pb2.TEXT_FIELD_BODY, "value": "Text"}}
+    for method, request in reads:
+        if method.name == "SearchMessages":
+            request.filter.CopyFrom(search_pb2.MessageFilter(**text))
+        elif method.name == "QueryMessages":
+            request.query.filter.CopyFrom(search_pb2.MessageFilter(**text))
+    node = nodes.running[nodes.leader]
+    read, removed, held = Replica.read, asyncio.Event(), []
+
+    async def read_and_wait(replica, *arguments, **options):
+        point = await read(replica, *arguments, **options)
+        held.append(point)
+        await removed.wait()
+        return point
+
+    async with grpc.aio.insecure_channel(nodes.map.nodes[nodes.leader - 1].address) as channel:
+        before = [await find_outcome(channel, *each) for each in reads]
+        monkeypatch.setattr(Replica, "read", read_and_wait)
+        tasks = [asyncio.create_task(find_outcome(channel, *each)) for each in reads]
+        await wait_until(lambda: len(held) + sum(each.done() for each in tasks) >= len(tasks))
+        await node._runtime.run_between_steps(lambda: node._hosting.remove(SHARD))
+        removed.set()
+        after = await asyncio.gather(*tasks)
+    failures = {
+        method.name: new.partition("(")[0]
+        for (method, _), old, new in zip(reads, before, after, strict=True)
+        if "Error(" in new and new != old
+    }
+    assert {"GetBlob", "SearchMessages"} <= failures.keys()
+    assert set(failures.values()) <= {"ShuttingDownError", "ReplicaLaggingError"}, failures
 
 
 def test_every_rpc_that_reads_a_whole_shard_is_known():
