@@ -636,11 +636,10 @@ class _Expansion:
             if await self.directory.is_stale(entry, target, domain, self._look_up):
                 stale.add(target)
         if stale:
+            # The name of the alias is an address, which the log may contain only as a hash.
             log.warning(
-                "%d targets of the alias %r are ignored because their accounts were deleted after "
-                "it was set; see: mailraft alias list",
-                len(stale),
-                entry.name,
+                "an alias has targets that are ignored because their accounts were deleted after "
+                "it was set; see: mailraft alias list"
             )
         return tuple(target for target in entry.targets if target not in stale)
 

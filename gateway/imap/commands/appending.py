@@ -124,7 +124,7 @@ async def _handle_replace(connection: ImapConnection, command: c.ReplaceCommand)
     appended = await _append_messages(connection, command.append)
     # The expunge is a further change, so the updates must be read from the store.
     selected.sole_changes = None
-    await expunge_originals(selected.owner, uid_set, appended.owner, appended.uid_set)
+    await expunge_originals(connection, selected.owner, uid_set, appended.owner, appended.uid_set)
     connection.out.write_untagged("OK ", _format_append_result(appended))
     return "Replace completed"
 

@@ -77,7 +77,7 @@ class _MessageTransfer:
             await copies.copy(batch, moving=True)
             if copies.new_uids:
                 new_uids = self._to_target_uid_set(uids.from_numbers(copies.new_uids.values()))
-                await expunge_originals(self.owner, batch, self.owner, new_uids)
+                await expunge_originals(self.connection, self.owner, batch, self.owner, new_uids)
             self.new_uids |= copies.new_uids
             return
         try:
@@ -110,9 +110,7 @@ class _MessageTransfer:
         except errors.NotFoundError:
             pass  # The copies were deleted with their mailbox.
         except MailraftError as error:
-            log.warning(
-                "a failed COPY in account %s left copies in the target mailbox: %s", account, error
-            )
+            _log_leftovers(self.connection, "a failed COPY left copies in its target", error)
 
     def _to_target_uid_set(self, ranges: uids.Ranges) -> common_pb2.UidSet:
         return common_pb2.UidSet(
@@ -123,6 +121,7 @@ class _MessageTransfer:
 
 
 async def expunge_originals(
+    connection: ImapConnection,
     source: AccountContext,
     originals: common_pb2.UidSet,
     target: AccountContext,
@@ -146,10 +145,14 @@ async def expunge_originals(
         try:
             await write_once(target.unrestricted.expunge_messages, target.account, successors)
         except MailraftError as error:
-            log.warning(
-                "a failed REPLACE or MOVE of account %s left duplicates: %s", target.account, error
-            )
+            _log_leftovers(connection, "a failed REPLACE or MOVE left duplicates", error)
         raise
+
+
+def _log_leftovers(connection: ImapConnection, problem: str, error: MailraftError) -> None:
+    # The login of the session names the account, as far as the setting log_addresses permits.
+    session = connection.login.session
+    log.warning("%s: %s", problem, error, extra={"session": session.id if session else ""})
 
 
 async def _handle_copy_or_move(connection: ImapConnection, command: c.CopyCommand) -> str:

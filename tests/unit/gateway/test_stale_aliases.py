@@ -77,6 +77,15 @@ async def test_a_stale_alias_hides_no_other_name(store: AsyncClient) -> None:
     assert not await addresses.is_known("anybody@example.org")
 
 
+async def test_the_warning_about_a_stale_target_has_no_address(store, caplog):
+    """The resolver does not know whether the log may contain addresses."""
+    await store.set_alias(INFO, ["alice"])
+    await recreate(store)
+    assert await AddressResolver(store, DOMAINS).find_destinations(INFO) == ()
+    assert "mailraft alias list" in caplog.text
+    assert INFO not in caplog.text
+
+
 async def test_an_alias_that_is_set_in_advance_serves_one_account(store: AsyncClient) -> None:
     """An alias target that does not exist yet refers only to the next account of that name."""
     addresses = AddressResolver(store, DOMAINS)

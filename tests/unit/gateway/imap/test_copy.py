@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import re
+from unittest import mock
 
 import pytest
 
 from imap_client import ImapTestClient, connect_client
-from mailraft.client import AsyncClient
+from mailraft.client import AsyncClient, errors
+from mailraft.gateway.imap.commands import copying
 from mailraft.wire import limits
 
 MAIL = b"Subject: one\r\n\r\ntext\r\n"
@@ -53,6 +55,24 @@ async def test_a_copy_that_fails_halfway_leaves_no_copies(
     assert await imap_client.ok("STATUS Work (MESSAGES UIDNEXT)") == [
         '* STATUS "Work" (MESSAGES 0 UIDNEXT 3)'
     ]
+
+
+@pytest.mark.parametrize("command", ["COPY 1:2 INBOX", "MOVE 1 INBOX"])
+async def test_leftover_copies_are_logged_with_the_session(
+    node, imap_client, monkeypatch, caplog, command
+):
+    """The warning must not name the account, because the log may contain only its hash."""
+    await imap_client.append("INBOX", MAIL, MAIL)
+    async with AsyncClient(node, insecure=True) as mail:
+        await mail.update_account("alice", max_messages=3)
+    await imap_client.ok("SELECT INBOX")
+    monkeypatch.setattr(limits, "MESSAGES_PER_COMMAND_MAX", 1)
+    refusal = mock.AsyncMock(side_effect=errors.UidValidityMismatchError)
+    monkeypatch.setattr(AsyncClient, "expunge_messages", refusal)
+    assert (await imap_client(command))[-1].startswith("NO")
+    [record] = [each for each in caplog.records if each.name == copying.log.name]
+    assert record.session
+    assert "alice" not in record.getMessage()
 
 
 @pytest.mark.slow
