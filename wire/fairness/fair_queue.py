@@ -466,8 +466,8 @@ class FairQueue:
         self._usage.record_refusal(seat.caller.totals, seat.account.name, now_s)
         seat.release(succeeded=False)
         return errors.OverloadedError(
-            f"the server is overloaded: {backlog.count} calls of this caller are waiting, so this "
-            "call would miss its deadline",
+            "the server is overloaded, so this call would miss its deadline "
+            f"(waiting calls of this caller: {backlog.count})",
             retry_after_ms=compute_retry_delay_ms(wait_s),
         )
 
