@@ -438,7 +438,7 @@ class FairQueue:
         caller = seat.caller
         backlog = caller.find_backlog(seat.bulkhead)
         is_overloaded = now_s < backlog.overloaded_until_s
-        if is_overloaded or backlog.last_wait_s > STANDING_WAIT_FRACTION * seat.budget_s:
+        if is_overloaded or _is_standing(seat, backlog):
             wait_s = backlog.estimate_wait_s(seat.account, now_s)
             fraction = OVERLOADED_WAIT_FRACTION if is_overloaded else WAIT_FRACTION
             if wait_s > fraction * seat.budget_s:
@@ -584,6 +584,16 @@ class FairQueue:
             self._bulkheads = {name: each for name, each in self._bulkheads.items() if each.demand}
         bulkhead = self._bulkheads[key] = _Bulkhead(now_s)
         return bulkhead
+
+
+def _is_standing(seat: Seat, backlog: _Backlog) -> bool:
+    """Return whether calls wait for long, and not merely because the service has paused."""
+    if backlog.last_wait_s <= STANDING_WAIT_FRACTION * seat.budget_s:
+        return False
+    # Few calls start during a failover, so their rate says nothing about the time after it.
+    baseline = seat.bulkhead.find_baseline(seat.kind)
+    drain_s = backlog.count * baseline.duration_s / max(seat.bulkhead.running, 1)
+    return drain_s > WAIT_FRACTION * seat.budget_s
 
 
 def _is_late(seat: Seat, now_s: float) -> bool:

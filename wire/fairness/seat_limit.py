@@ -99,7 +99,7 @@ class SeatLimit:
         rate = self._completions / (now_s - self._round_start_s)
         change = rate * self._slack_s
         if self._slack_s < 0:
-            wanted = max(self._seats_min, running // 2, running + math.floor(change))
+            wanted = max(self._seats_min, running + math.floor(change))
             self.seats = min(self.seats, wanted)
             return
         in_use = max(running, self.seats)

@@ -123,6 +123,17 @@ def test_an_overload_is_noticed_before_a_call_has_waited_in_vain(factor):
     assert {took_s for _, took_s, _ in refused[: fair_queue.MISSES_MIN]} == {0}
 
 
+def test_the_calls_that_arrive_during_a_failover_are_served():
+    """Hardly any call starts for 1.5 s, but each can still meet its deadline of 2 s."""
+
+    def start(server):
+        server.offer(CAPACITY / 2, "one", ACCOUNTS, 2)
+        server._free_s[0] = server.now() + 1.5
+
+    server = simulate(start, 4)
+    assert set(server.count(("one", "user0"), 0, 3)) == {"ok"}
+
+
 def test_unread_refusals_keep_a_caller_overloaded_only_while_they_continue():
     """Its calls would otherwise pile up again every few seconds, or a later burst be refused."""
     now_s = 0.0
