@@ -170,6 +170,7 @@ lint: $(VENV) mypytree ## check style, types, imports, API compatibility, genera
 	@echo "== feature levels";       $(BIN)/python tools/feature_gates.py
 	@echo "== generated stubs";      $(BIN)/python tools/protos.py check
 	@echo "== generated docs";       $(BIN)/python tools/gen_docs.py --check
+	@echo "== bills of materials";   $(BIN)/python tools/gen_sbom.py --check
 	@echo "== generated suites";     $(BIN)/python -m tools.suites generate --check
 	@echo "== published figures";    $(BIN)/python -m bench.publish --check
 	@echo "== manual";               $(BIN)/python tools/check_manual.py
@@ -182,7 +183,7 @@ format: $(VENV) ## format the code and sort its imports
 	@$(BIN)/ruff format $(PYTHON_PATHS)
 
 .PHONY: generate
-generate: proto sync-client docs ## regenerate the stubs, the blocking client, the reference pages and the suites' targets
+generate: proto sync-client docs sbom ## regenerate the stubs, the blocking client, the reference pages, the bills of materials and the suites' targets
 	@$(BIN)/python -m tools.suites generate
 
 .PHONY: proto
@@ -225,6 +226,11 @@ lock: $(VENV) ## update requirements.lock from pyproject.toml (UPGRADE=1 for new
 		--universal --python-version 3.11 --generate-hashes --no-emit-index-url \
 		--no-emit-find-links --custom-compile-command "make lock" \
 		$(if $(UPGRADE),--upgrade) --quiet --output-file requirements.lock
+	@$(BIN)/python tools/gen_sbom.py
+
+.PHONY: sbom
+sbom: $(VENV) ## write the bills of materials of the wheel, the bundles and the image to deploy/sbom
+	@$(BIN)/python tools/gen_sbom.py
 
 .PHONY: wheel
 wheel: $(VENV) ## build the wheel into dist/

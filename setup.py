@@ -1,9 +1,14 @@
-"""Builds the native core if a C++17 compiler is available. See also pyproject.toml."""
+"""Builds the native core if a C++17 compiler is available, and adds the bill of materials.
+
+See also pyproject.toml.
+"""
 
 import runpy
+import shutil
 from pathlib import Path
 
 from setuptools import Extension, setup
+from setuptools.command.bdist_wheel import bdist_wheel
 from setuptools.command.build_ext import build_ext
 
 # The core is a plain C library loaded by ctypes, so it needs no Python headers.
@@ -31,4 +36,14 @@ class BuildCore(build_ext):
             self.extensions = []  # Otherwise `pip install -e` fails to link the missing library.
 
 
-setup(ext_modules=[CORE], cmdclass={"build_ext": BuildCore})
+class WheelWithSbom(bdist_wheel):
+    """Puts the bill of materials where PEP 770 specifies, for which setuptools has no option."""
+
+    def write_wheelfile(self, wheelfile_base: str, *args: str, **kwargs: str) -> None:
+        super().write_wheelfile(wheelfile_base, *args, **kwargs)
+        directory = Path(wheelfile_base, "sboms")
+        directory.mkdir(exist_ok=True)
+        shutil.copyfile("deploy/sbom/wheel.cdx.json", directory / "wheel.cdx.json")
+
+
+setup(ext_modules=[CORE], cmdclass={"bdist_wheel": WheelWithSbom, "build_ext": BuildCore})

@@ -51,25 +51,37 @@ def find_required(lock: str, pyproject: str, extras: Iterable[str]) -> list[str]
     The lock file's "via" comments do not record extras, so the result may have a few extra
     packages.
     """
-    project = tomllib.loads(pyproject)["project"]
-    wanted, previous = {_parse_name(each) for each in project["dependencies"]}, set[str]()
-    extras = list(extras)
-    while extras:
-        for each in project["optional-dependencies"][extras.pop()]:
-            if _parse_name(each) == project["name"]:
-                extras += re.findall(r"[\w-]+", each.partition("[")[2])
-            else:
-                wanted.add(_parse_name(each))
-    dependents = {
-        match["name"].lower(): set(re.findall(r"[\w.-]+", match["via"]))
-        for match in _ENTRY.finditer(lock)
-    }
+    wanted = find_declared(pyproject, extras)
+    previous = set[str]()
+    dependents = find_dependents(lock)
     while wanted != previous:
         previous = wanted
         wanted = previous | {
             name for name, required_by in dependents.items() if required_by & previous
         }
     return sorted(wanted)
+
+
+def find_declared(pyproject: str, extras: Iterable[str]) -> set[str]:
+    """Return the names of the packages that mailraft requires directly with the given extras."""
+    project = tomllib.loads(pyproject)["project"]
+    declared = {_parse_name(each) for each in project["dependencies"]}
+    extras = list(extras)
+    while extras:
+        for each in project["optional-dependencies"][extras.pop()]:
+            if _parse_name(each) == project["name"]:
+                extras += re.findall(r"[\w-]+", each.partition("[")[2])
+            else:
+                declared.add(_parse_name(each))
+    return declared
+
+
+def find_dependents(lock: str) -> dict[str, set[str]]:
+    """Return the words of each package's "via" comment, which names those that require it."""
+    return {
+        match["name"].lower(): set(re.findall(r"[\w.-]+", match["via"]))
+        for match in _ENTRY.finditer(lock)
+    }
 
 
 def _parse_name(requirement: str) -> str:

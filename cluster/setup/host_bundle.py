@@ -33,7 +33,7 @@ from mailraft.wire.server.access import Role
 STANDARD_EXTRAS = frozenset(
     {"node", "gateway", "hook", "jmap", "oauth", "rspamd", "s3", "sso", "web"}
 )
-_EXTRA_BY_SETTING = {"ldap": "ldap", "trace_address": "tracing"}
+EXTRA_BY_SETTING = {"ldap": "ldap", "trace_address": "tracing"}
 # The names of the libraries that bonsai needs differ between releases, and this depends on both.
 _PACKAGES_BY_EXTRA = {"ldap": ("ldap-utils",)}
 _FOR_ROOT, _FOR_ALL = (0o600, "root"), (0o644, "root")
@@ -54,7 +54,7 @@ def list_extras(plans: Iterable[HostPlan], source: Path) -> set[str]:
     }
     return {
         *STANDARD_EXTRAS,
-        *(_EXTRA_BY_SETTING[name] for name in names & _EXTRA_BY_SETTING.keys()),
+        *(EXTRA_BY_SETTING[name] for name in names & EXTRA_BY_SETTING.keys()),
     }
 
 

@@ -23,6 +23,7 @@ from pathlib import Path
 from typing import Any
 
 from mailraft.cluster.errors import ClusterError, SettingsError
+from mailraft.cluster.setup import sbom
 from mailraft.common import file_status, private_files
 
 STEP_TIMEOUT_S = 1_800
@@ -33,8 +34,10 @@ PLATFORM = "\n".join(f"{each} {platform.machine()}" for each in PYTHONS)
 _GLIBC_MINOR_MAX = 36  # A wheel must not need a newer glibc than that of Debian 12.
 _TOP_FILES = ("pyproject.toml", "setup.py", "README.md", "LICENSE", "requirements.lock")
 _LOCK_TOOL = "tools/lock_entries.py"
+_WHEEL_SBOM = "deploy/sbom/wheel.cdx.json"
 _GENERATED_SUFFIXES = (".pyc", ".so")
 _RECORD = "program.json"
+_SBOM = "sbom.cdx.json"
 _BUILD_HINT = (
     "the build needs access to PyPI and the Debian packages python3-venv and g++; LDAP logins "
     "also need python3-dev, libldap2-dev and libsasl2-dev"
@@ -65,6 +68,7 @@ class Program:
             )
         return {
             "program/platform.txt": f"{PLATFORM}\n".encode(),
+            f"program/{_SBOM}": (self.directory / _SBOM).read_bytes(),
             **{f"program/wheels/{name}": content for name, content in wheels.items()},
         }
 
@@ -125,7 +129,7 @@ def _iter_source_files(checkout: Path) -> Iterator[Path]:
     """Yield the relative paths of the files from which the program is built."""
     project = _read_project(checkout)
     assert project is not None
-    yield from map(Path, (*_TOP_FILES, _LOCK_TOOL))
+    yield from map(Path, (*_TOP_FILES, _LOCK_TOOL, _WHEEL_SBOM, sbom.SOURCE))
     for directory in sorted(project["tool"]["setuptools"]["package-dir"].values()):
         for path in sorted((checkout / directory).rglob("*")):
             name = path.relative_to(checkout)
@@ -151,6 +155,8 @@ def build(program: Program) -> None:
         # Without the headers of libldap, the tool that reads the lock file leaves bonsai out.
         if "ldap" in program.extras and not any("bonsai-" in each for each in wheels):
             raise ClusterError("cannot build bonsai, which LDAP logins need", _BUILD_HINT)
+        all_packages = (work / "source" / sbom.SOURCE).read_text("utf-8")
+        (result / _SBOM).write_text(sbom.select_packages(all_packages, wheels), "utf-8")
         record: dict[str, object] = {
             "version": program.version,
             "platform": PLATFORM,

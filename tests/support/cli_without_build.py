@@ -2,17 +2,27 @@
 
 from __future__ import annotations
 
+import json
 import zipfile
 from collections.abc import Sequence
 from pathlib import Path
 from unittest import mock
 
 from mailraft.cluster.cli import main
-from mailraft.cluster.setup import program
+from mailraft.cluster.setup import program, sbom
+
+_SBOM = {
+    "metadata": {"component": {"name": "mailraft"}},
+    "components": [{"name": "bonsai", "version": "1"}],
+    "dependencies": [],
+}
 
 
-def write_empty_wheels(_work: Path, extras: Sequence[str], wheels: Path) -> None:
+def write_empty_wheels(work: Path, extras: Sequence[str], wheels: Path) -> None:
     """Write the files that the setup expects of a build."""
+    document = work / "source" / sbom.SOURCE
+    document.parent.mkdir(parents=True)
+    document.write_text(json.dumps(_SBOM))
     wheels.mkdir(parents=True)
     if "ldap" in extras:
         (wheels / "bonsai-1-py3-none-any.whl").touch()

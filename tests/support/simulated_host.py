@@ -241,6 +241,7 @@ def make_bundle(
     manifest = dataclasses.replace(manifest, **fields)
     members = {f"files{path}": content for path, content in files.items()}
     members["program/platform.txt"] = built_for.encode()
+    members["program/sbom.cdx.json"] = json.dumps({"program": manifest.program_id}).encode()
     for name in ("mailraft.whl", *wheels):
         members[f"program/wheels/{name}"] = manifest.version.encode()
     path = directory / f"{len(list(directory.glob('*.bundle')))}.bundle"

@@ -81,6 +81,7 @@ def _create_environment(run: Installation, bundle: Bundle, directory: str) -> No
     # A virtual environment cannot be renamed, so an incomplete one is built again in place.
     shutil.rmtree(host.path(directory), ignore_errors=True)
     host.write(marker, b"", 0o644)
+    host.write(f"{directory}/sbom.cdx.json", bundle.read("program/sbom.cdx.json"), 0o644)
     _install_for_current_python(run, bundle, directory)
     for python in (each.split()[0] for each in _list_platforms(bundle)):
         if python > _PYTHON:

@@ -21,6 +21,7 @@ from pathlib import Path
 from urllib.parse import urlencode
 
 import pytest
+from packaging.utils import canonicalize_name
 
 import debian_hosts
 from debian_hosts import Machine, wait_until
@@ -65,6 +66,20 @@ def test_three_hosts_from_nothing(site: Site) -> None:
         assert site[host].run("find / -xdev -name admin.key -o -name ca.key") == ""
         assert "core: native" in site[host].run("mailraft version")
         assert site[host].run("postconf -Fh submission/inet/chroot") == "y\n"
+
+
+def test_the_bill_of_materials_lists_the_installed_packages(site: Site) -> None:
+    """A host's document names exactly the packages of its program, except for pip."""
+    host = site["mail1"]
+    document = json.loads(host.run("cat /opt/mailraft/sbom.cdx.json"))
+    components = [document["metadata"]["component"], *document["components"]]
+    packages = json.loads(host.run("/opt/mailraft/bin/python -m pip inspect"))["installed"]
+    installed = {
+        canonicalize_name(each["metadata"]["name"]): each["metadata"]["version"]
+        for each in packages
+    }
+    del installed["pip"]
+    assert {each["name"]: each["version"] for each in components} == installed
 
 
 def test_web_pages_and_provisioning(site: Site) -> None:

@@ -5,6 +5,7 @@ That page says what this suite leaves untested.
 
 from __future__ import annotations
 
+import json
 import os
 import re
 import shutil
@@ -12,10 +13,12 @@ import subprocess
 import sys
 from collections.abc import Iterator
 from contextlib import ExitStack
+from importlib import metadata
 from pathlib import Path
 
 import pytest
 import yaml
+from packaging.utils import canonicalize_name
 
 import container_image
 from container_image import BuiltImage, ImageProcess, start_process
@@ -116,6 +119,17 @@ def test_the_image_is_complete_and_unprivileged(image: BuiltImage, tmp_path: Pat
         exporter = "opentelemetry.exporter.otlp.proto.grpc.trace_exporter"
         process.run("python", "-c", f"import bonsai, jwt, obstore, {exporter}")
     assert not (image.root / "usr/bin/g++").is_symlink()
+
+
+def test_the_bill_of_materials_lists_the_installed_packages(image: BuiltImage) -> None:
+    """The image's document names exactly the packages of its environment, except for pip."""
+    document = json.loads((image.root / "usr/share/doc/mailraft/image.cdx.json").read_text())
+    components = [document["metadata"]["component"], *document["components"]]
+    [packages] = image.root.glob("opt/mailraft-*/lib/python*/site-packages")
+    distributions = metadata.distributions(path=[str(packages)])
+    installed = {canonicalize_name(each.name): each.version for each in distributions}
+    del installed["pip"]
+    assert {each["name"]: each["version"] for each in components} == installed
 
 
 def test_the_default_command_serves_the_readme(image: BuiltImage, tmp_path: Path) -> None:

@@ -52,6 +52,13 @@ def host(tmp_path: Path) -> SimulatedHost:
     return created
 
 
+def test_each_program_keeps_its_bill_of_materials(host: SimulatedHost, tmp_path: Path) -> None:
+    """An upgrade installs the new document, and keeps that of the previous program."""
+    install(host, _bundle(tmp_path, **UPGRADE))
+    assert b"program-1" in host.read("/opt/mailraft-1.0/sbom.cdx.json")
+    assert b"program-2" in host.read("/opt/mailraft/sbom.cdx.json")
+
+
 def test_a_repeated_run_changes_nothing(host: SimulatedHost, tmp_path: Path) -> None:
     """The same bundle causes no change and no restart."""
     before = host.list_files()

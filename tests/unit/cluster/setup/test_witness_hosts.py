@@ -61,7 +61,8 @@ def test_the_bundle_of_a_witness_installs_no_mail_server(
     # The simulated host reads the version from a wheel that contains only that text.
     wheel = {"program/wheels/mailraft.whl": bundle.manifest.version.encode()}
     files = {each.member: bundle.read_file(each) for each in bundle.manifest.files}
-    files["program/platform.txt"] = bundle.read("program/platform.txt")
+    for name in ("program/platform.txt", "program/sbom.cdx.json"):
+        files[name] = bundle.read(name)
     write_bundle(tmp_path / "third.bundle", bundle.manifest, files | wheel)
     install(host, Bundle(tmp_path / "third.bundle"))
     assert host.restarts == ["mailraft-node@3.service"]
