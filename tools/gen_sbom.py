@@ -17,7 +17,7 @@ import tomllib
 from collections.abc import Collection
 from dataclasses import dataclass
 
-from cyclonedx.model import HashAlgorithm, HashType, Property
+from cyclonedx.model import Property
 from cyclonedx.model.bom import Bom
 from cyclonedx.model.component import Component, ComponentType
 from cyclonedx.model.license import DisjunctiveLicense
@@ -43,13 +43,11 @@ MARKER_ENVIRONMENT = {
     "python_version": "3.13",
     "sys_platform": "linux",
 }
-HASHES_NOTE = (
-    "The hashes of a package are those of all its published files in requirements.lock. A wheel "
-    "that is built from a source archive has another hash."
-)
 COMMON_OMISSIONS = (
     "The C, C++ and Rust libraries inside third-party wheels are not listed.",
     "The licences of third-party packages are not listed.",
+    # A component has the hashes of one file, but a package has a wheel for each platform.
+    "The hashes of the packages' files are in requirements.lock.",
     "Python, pip and the system's C and C++ libraries are not listed.",
 )
 
@@ -100,7 +98,7 @@ def read_components(lock: str, names: Collection[str]) -> dict[str, Component]:
     """Return a component for each of the named packages that is installed on Linux."""
     components = {}
     for entry in lock_entries.select_entries(lock, names).replace("\\\n", "").splitlines():
-        text, *digests = entry.split("--hash=sha256:")
+        text, _, _ = entry.partition("--hash=")
         requirement = Requirement(text.strip())
         if requirement.marker and not requirement.marker.evaluate(MARKER_ENVIRONMENT):
             continue
@@ -110,7 +108,6 @@ def read_components(lock: str, names: Collection[str]) -> dict[str, Component]:
             name=requirement.name,
             version=pin.version,
             purl=PackageURL("pypi", name=requirement.name, version=pin.version),
-            hashes=[HashType(alg=HashAlgorithm.SHA_256, content=each.strip()) for each in digests],
         )
     return components
 
@@ -136,7 +133,6 @@ def render(artifact: Artifact, lock: str, pyproject: str) -> str:
     bom = Bom(components=components.values())
     bom.metadata.component = root
     bom.metadata.tools.components.add(Component(name="cyclonedx-python-lib"))
-    bom.metadata.properties.add(Property(name="mailraft:hashes", value=HASHES_NOTE))
     for omission in (*COMMON_OMISSIONS, artifact.omission):
         bom.metadata.properties.add(Property(name="mailraft:not-covered", value=omission))
 

@@ -81,7 +81,7 @@ def resolve(extras):
 
 @pytest.mark.parametrize("name", ARTIFACTS)
 def test_a_document_is_valid_and_agrees_with_the_lock_file(name):
-    """Each component has the version and all hashes of its entry, and a matching package URL."""
+    """Each component has the version of its entry, and a matching package URL."""
     document = read_document(name)
     validate(document)
     assert document["metadata"]["component"]["version"] == PROJECT["version"]
@@ -89,8 +89,6 @@ def test_a_document_is_valid_and_agrees_with_the_lock_file(name):
         entry = lock_entries.select_entries(LOCK, [component["name"]])
         assert entry.startswith(f"{component['name']}=={component['version']} ")
         assert component["purl"] == f"pkg:pypi/{component['name']}@{component['version']}"
-        hashes = {each["content"] for each in component["hashes"]}
-        assert hashes == set(re.findall(r"sha256:(\w+)", entry))
 
 
 @pytest.mark.parametrize("name", ARTIFACTS)
