@@ -3,6 +3,15 @@
 A call costs the nodes far more than a further document in it does. One read and one write of an
 account are in progress at a time, and each takes along those that have waited for it. A caller that
 is alone therefore waits for nobody.
+
+A submission takes three writes: its acceptance, its claim, and its status together with the removal
+of its entry. These ways to save some of them were rejected:
+
+- A claim within the accepting write would hold the mail back for half a minute whenever that
+  write's response is lost.
+- One append for several submissions would have one request ID, so a recreated account would not
+  recognize their retries.
+- Delaying results to collect more of them would send more mail twice after a crash.
 """
 
 from __future__ import annotations

@@ -4,6 +4,9 @@ There are no rules for single products. The text has to say that delivery has fa
 and the addresses that it lists are only candidates, which the caller compares with the recipients
 of the returned message. In doubt, a text reports a delay or nothing, because a service may stop
 writing to an address that has failed.
+
+The library flufl.bounce was rejected. It returns neither the Message-ID nor a status code or
+diagnostic, reports a bounce that a person has pasted into a message, and does not limit its input.
 """
 
 from __future__ import annotations

@@ -13,6 +13,9 @@ on them. A collection that is added after a release needs the next feature level
 
 Exempting every collection below a reserved first segment was rejected. Their number would have no
 limit, or a shared one that a caller could use up.
+
+A separate key space for mailraft's documents was rejected too. It would need a migration, and would
+break the released calls that name them.
 """
 
 from __future__ import annotations

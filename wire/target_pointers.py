@@ -5,6 +5,12 @@ pointer is stored like a name pointer, with a key in place of the folded name. A
 the recipient delimiter nor the local domains, so it stores a key for each way to read a target, and
 a gateway asks for those that its settings select. Stored pointers depend on this module, so its
 results must not change.
+
+These alternatives were rejected:
+
+- A cache would hide a new alias.
+- A list in the target's account would miss the aliases that are older than the account.
+- Deleting a pointer would race with a write that adds the target again.
 """
 
 from __future__ import annotations

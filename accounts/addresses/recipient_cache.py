@@ -4,6 +4,11 @@ An entry may be out of date at any time. It is only a guess, which the account's
 rejects as part of the delivery. The cache therefore holds only what that one shard can confirm: an
 address that is the id of its account, or whose local part is. An alias is in another shard than its
 targets, and so are the names that could take over an address with an extension or capital letters.
+
+Postfix's tables and address probes always read the store, because no write follows that could
+correct them. An outdated answer would cause backscatter, or skip a new forwarding address. Scripts,
+uploads and delivery reports need a lookup too, because they have effects before the write, which a
+failed precondition would not undo.
 """
 
 from __future__ import annotations

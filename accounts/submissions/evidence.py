@@ -3,6 +3,10 @@
 That address may be an alias, or may forward its mail. What happens to one of its targets says
 nothing about the others. In doubt there is no evidence, because an address that stays off a
 suppression list only receives a further message.
+
+Reports are not authenticated. Checking their DKIM signature or their host was rejected, because
+that fails for forwarded mail, and many bounces are not signed. A return path for each recipient
+would need one SMTP transaction for each.
 """
 
 from __future__ import annotations

@@ -10,6 +10,9 @@ POP3. This takes about 30 bytes per message in the INBOX.
 One document per message would exceed the limit of 50,000 documents per collection. A keyword per
 message would be visible to IMAP clients, and keywords are case-insensitive. A header field would
 change the bytes and the size of a message that clients have cached.
+
+A client retrieves a message again if its UIDL changes, but misses one if a UIDL is reused. In
+doubt, a message therefore gets a new UIDL.
 """
 
 from __future__ import annotations

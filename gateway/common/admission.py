@@ -6,6 +6,9 @@ a seat after it has been received completely, and has none while it waits for it
 A seat also expires. A command that waits for an unavailable shard, for cold storage or for a long
 search keeps the gateway idle, so it must not keep other commands from starting. For the same
 reason, a command that holds a seat while it waits for another command cannot cause a deadlock.
+
+A rate limit for each account was rejected, because it needs tuning, and slows an account down on an
+idle server.
 """
 
 from __future__ import annotations

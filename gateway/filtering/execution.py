@@ -12,6 +12,9 @@ Copies for shared mailboxes precede that write, as `shared_delivery` describes.
 
 The memory of `vacation`, `duplicate` and redirects is written conditionally. Of two concurrent
 deliveries, one fails its precondition and runs its scripts again, so no lock is needed.
+
+One write per action, with derived request ids, would be idempotent only while the script is
+unchanged.
 """
 
 from __future__ import annotations

@@ -1,6 +1,10 @@
 """Wakes a connection that waits in IDLE or with NOTIFY when other clients change its mail.
 
 Any other connection reads the changes with its next command, so its mail is not watched.
+
+An event is ignored if all of its MODSEQs belong to the connection's own STORE commands. Each MODSEQ
+belongs to one write, so the change of another client is never taken for one of those. A node could
+omit the events of the gateway that made a change, but the other sessions of that gateway need them.
 """
 
 from __future__ import annotations

@@ -7,6 +7,9 @@ afterwards.
 The trace of one delivery has 17 spans across a client, a router, a leader and two followers. Summed
 over all processes, tracing adds about 0.01 ms of CPU time to a delivery when it is disabled, 0.1 ms
 when the delivery is not sampled, and 1 ms when it is sampled.
+
+Opening each span around the code that it measures was rejected, because it would add tracing code
+to consensus and to the storage engine.
 """
 
 from __future__ import annotations

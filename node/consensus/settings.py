@@ -1,4 +1,10 @@
-"""The timeouts and size limits of Raft. Each name ends with its unit."""
+"""The timeouts and size limits of Raft. Each name ends with its unit.
+
+The election timeout is a setting instead of a measurement, because it must cover rare
+retransmissions, which recent round trips do not predict. Heartbeats keep their interval at every
+value. They therefore suit a node that has not learned of a longer timeout, and TCP detects a lost
+one from its successors.
+"""
 
 from __future__ import annotations
 

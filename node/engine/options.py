@@ -1,4 +1,9 @@
-"""The RocksDB options for the database and for each column family."""
+"""The RocksDB options for the database and for each column family.
+
+More tables in level 0 would save merges, but every scan reads each of them. Smaller tables would
+cost CPU time, because each table of the last level trains a compression dictionary. `make bench
+NAME=stored-mail` checks that the work per message grows only with the logarithm of the stored mail.
+"""
 
 from __future__ import annotations
 

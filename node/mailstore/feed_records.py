@@ -3,6 +3,14 @@
 The records have consecutive sequence numbers, so a position is valid on every replica, and reading
 from it costs the same however many accounts exist. Both sides of a split keep all earlier records
 and continue the numbering. A shard records nothing until its first consumer starts the feed.
+
+These alternatives were rejected:
+
+- The change records of accounts would need no further row, but resuming from them scans every
+  account, and they vanish with their account.
+- The Raft log is compacted too soon.
+- The events of submissions would be lost in a rename if they were stored in the account, and a
+  status that was read on demand could have changed again.
 """
 
 from __future__ import annotations

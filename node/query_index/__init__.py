@@ -15,6 +15,10 @@ the distinct sort keys in order, and compares their ranks. The keys of subjects 
 saved with the table of a large account, so a restart does not lose them. IMAP has other keys (RFC
 5256), which its first SORT reads. A gateway sorts fewer than 200 messages itself, and any number if
 a node is too old or overloaded.
+
+Replicated indexes were rejected. They would add rows to every delivery and need a migration, and
+would still give no positions or totals for a filter. Tables in SQLite would count the rows of a
+list for each position and total.
 """
 
 import os

@@ -6,6 +6,9 @@ large commands of other accounts.
 
 A committed command is acknowledged only after it is applied. Earlier responses would lower the
 throughput, because the callers' next commands would arrive in more and smaller entries.
+
+A large append or change cannot be split into smaller steps, because the API guarantees that it is
+atomic.
 """
 
 from __future__ import annotations

@@ -4,6 +4,9 @@ Each is a URI in the subject alternative names, such as `mailraft:permissions/re
 `mailraft:domains/example.org`. Release 0.6.0 and earlier ignore these two kinds of URI. A
 certificate that they limit therefore has the organizational unit LIMITED_UNIT, which those releases
 refuse as an unknown role. A forwarded call carries the same unit and the same URIs.
+
+A feature level would not protect an old router, which can run after the level is enabled. A router
+cannot filter a list by itself, because totals and page tokens would still reveal other names.
 """
 
 from __future__ import annotations

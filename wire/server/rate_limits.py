@@ -4,6 +4,9 @@ Each caller has token buckets for calls, recipients and bytes per second, and a 
 calls. A caller that exceeds a limit is rejected with a retry delay, while other callers are still
 served. A caller is identified by the role and name in its certificate. Nodes and routers are
 exempt, because they forward requests that were already counted where they entered the cluster.
+
+Each server counts by itself, because coordinating the limits across the cluster would cost more
+than the resources that they protect.
 """
 
 from __future__ import annotations

@@ -6,6 +6,10 @@ A message of an old replica is not missing in any of these cases:
 - An earlier restore has dealt with it, as the ledger shows.
 - The account has a message with the same bytes that no other message explains. Its date may
   differ, because an MTA that got no reply from the old site delivers it again.
+
+Comparing with the expunged messages alone was rejected, because they are purged. Replaying the lost
+entries on the cluster was rejected, because they refer to UIDs and IDs that now mean something
+else, and would send mail again.
 """
 
 from __future__ import annotations

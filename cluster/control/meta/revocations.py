@@ -6,6 +6,9 @@ log, because two operators may act at the same moment:
 - A caller cannot revoke its own certificate, so one working operator certificate always remains.
 - A caller whose certificate is revoked can change nothing. Otherwise two operators could revoke
   each other, and the holder of a leaked key could undo its revocation before the map has spread.
+
+Counting the remaining operators instead would be a guess, because the cluster does not know which
+keys still exist.
 """
 
 from __future__ import annotations

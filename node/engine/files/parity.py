@@ -13,6 +13,10 @@ u32 checksum of each sector | u32 checksum of all this | parity. It is not synce
 replaces a damaged one.
 
 All functions block on the disk.
+
+Fetching the lost rows from a peer was rejected. Both replicas would have to be at the same log
+index, and the damaged one often cannot advance. RocksDB's own repair was rejected because it drops
+rows without saying which.
 """
 
 from __future__ import annotations

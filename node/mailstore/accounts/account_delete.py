@@ -8,6 +8,8 @@ numbers that were never used before.
 References to bodies are released message by message, up to 1,000 per command, and the remaining
 rows are then removed with one range deletion. Until that has finished, creating an account with the
 same name fails with the retryable error OVERLOADED.
+
+A key prefix for each incarnation was rejected, because it would lengthen the key of every row.
 """
 
 from __future__ import annotations

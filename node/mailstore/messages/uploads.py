@@ -4,6 +4,10 @@ An upload is identified by its request_id within an account. Its row lists the p
 far, so any leader can continue it. A part with the wrong offset is rejected with the offset at
 which to resume. The last part turns the upload into a blob (blobs.compose), which is kept for a
 limited time if no message references it. No data is copied.
+
+Only the account that uploaded a blob can read it. Sharing it between accounts would need a
+reference that belongs to no message, which neither log truncation nor garbage collection could
+track.
 """
 
 from __future__ import annotations
