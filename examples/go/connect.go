@@ -1,6 +1,7 @@
 package main
 
 import (
+	"context"
 	"crypto/rand"
 	"crypto/tls"
 	"crypto/x509"
@@ -8,20 +9,37 @@ import (
 	"encoding/binary"
 	"log"
 	"os"
+	"strconv"
+	"strings"
 	"time"
 
 	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/credentials"
 	"google.golang.org/grpc/keepalive"
+	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/resolver"
 	"google.golang.org/grpc/resolver/manual"
+	"google.golang.org/grpc/status"
 )
 
 //go:embed api/service_config.json
 var serviceConfig string
 
+var ctx = context.Background() // The service configuration sets the timeouts.
+
+func parseArguments() (addresses []string, certs string) {
+	if len(os.Args) < 2 {
+		log.Fatalf("usage: %s CERTIFICATE_DIRECTORY [HOST:PORT,...]", os.Args[0])
+	}
+	if len(os.Args) == 2 {
+		return []string{"127.0.0.1:7400"}, os.Args[1]
+	}
+	return strings.Split(os.Args[2], ","), os.Args[1]
+}
+
 // connect opens a channel that spreads its calls over those servers that are up.
-func connect(addresses []string, certs string) *grpc.ClientConn {
+func connect(addresses []string, certs string, options ...grpc.DialOption) *grpc.ClientConn {
 	roots := x509.NewCertPool()
 	roots.AppendCertsFromPEM(must(os.ReadFile(certs + "/ca.pem")))
 	identity := must(tls.LoadX509KeyPair(certs+"/client.pem", certs+"/client.key"))
@@ -35,7 +53,7 @@ func connect(addresses []string, certs string) *grpc.ClientConn {
 	servers := manual.NewBuilderWithScheme("list")
 	servers.InitialState(state)
 
-	return must(grpc.Dial("list:///mailraft",
+	options = append(options,
 		grpc.WithResolvers(servers),
 		grpc.WithTransportCredentials(credentials.NewTLS(config)),
 		grpc.WithDefaultServiceConfig(serviceConfig),
@@ -43,7 +61,34 @@ func connect(addresses []string, certs string) *grpc.ClientConn {
 		grpc.WithDefaultCallOptions(grpc.MaxRetryRPCBufferSize(16<<20)),
 		// Pings detect a server that is frozen or has lost power. Go allows no shorter interval.
 		grpc.WithKeepaliveParams(keepalive.ClientParameters{Time: 10 * time.Second, Timeout: 2 * time.Second}),
-	))
+	)
+	return must(grpc.Dial("list:///mailraft", options...))
+}
+
+// retry is an interceptor that repeats a unary call after a temporary error. It sends the same
+// request, so a write keeps its request ID and takes effect once.
+func retry(ctx context.Context, method string, request, response any,
+	conn *grpc.ClientConn, invoke grpc.UnaryInvoker, options ...grpc.CallOption) error {
+	for attempt := 1; ; attempt++ {
+		var trailer metadata.MD
+		err := invoke(ctx, method, request, response, conn, append(options, grpc.Trailer(&trailer))...)
+		delay := time.Second
+		pushback := strings.Join(trailer.Get("grpc-retry-pushback-ms"), "")
+		if ms, parseErr := strconv.Atoi(pushback); parseErr == nil {
+			delay = time.Duration(ms) * time.Millisecond
+		} else if !isTemporary(err) {
+			return err
+		}
+		// A sending limit can name a delay of hours, for which no user would wait.
+		if attempt == 5 || delay > 10*time.Second {
+			return err
+		}
+		time.Sleep(delay)
+	}
+}
+
+func isTemporary(err error) bool {
+	return status.Code(err) == codes.Unavailable || status.Code(err) == codes.DeadlineExceeded
 }
 
 // newRequestID returns a UUIDv7. With it, a write takes effect once however often it is sent.
@@ -55,7 +100,7 @@ func newRequestID() []byte {
 	return id
 }
 
-// must ends the program after an error that the tour does not expect.
+// must ends the program after an error that the example does not expect.
 func must[T any](value T, err error) T {
 	if err != nil {
 		log.Fatal(err)

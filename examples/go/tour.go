@@ -1,3 +1,5 @@
+//go:build tour
+
 // A tour of the mailraft API with plain gRPC stubs. docs/api.md explains how to run it.
 package main
 
@@ -8,7 +10,6 @@ import (
 	"fmt"
 	"io"
 	"log"
-	"os"
 	"strings"
 	"time"
 
@@ -18,25 +19,15 @@ import (
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
 
-	pb "tour/mailraftv1"
+	pb "example/mailraftv1"
 )
 
 const account = "go-tour"
 
-var (
-	ctx  = context.Background() // The service configuration sets the timeouts.
-	conn *grpc.ClientConn
-)
+var conn *grpc.ClientConn
 
 func main() {
-	if len(os.Args) < 2 {
-		log.Fatal("usage: tour CERTIFICATE_DIRECTORY [HOST:PORT,...]")
-	}
-	addresses := []string{"127.0.0.1:7400"}
-	if len(os.Args) > 2 {
-		addresses = strings.Split(os.Args[2], ",")
-	}
-	conn = connect(addresses, os.Args[1])
+	conn = connect(parseArguments())
 
 	createAccount()
 	createAccount() // This one fails.
@@ -207,10 +198,6 @@ func showNewMail(state *string) (more bool, err error) {
 	}
 	*state = page.NewState
 	return page.More, nil
-}
-
-func isTemporary(err error) bool {
-	return status.Code(err) == codes.Unavailable || status.Code(err) == codes.DeadlineExceeded
 }
 
 func getSubject(message *pb.Message) string {

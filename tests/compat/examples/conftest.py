@@ -34,7 +34,7 @@ def node_example(tmp_path: Path) -> Path:
 def go_example(tmp_path: Path) -> Path:
     """Return the directory of the compiled Go example."""
     if not (shutil.which("go") and shutil.which("protoc-gen-go-grpc")):
-        pytest.skip("Go is not installed: install the packages that docs/api.md lists")
+        pytest.skip("Go is not installed: install the packages that docs/inbox.md lists")
     directory = copy_example("go", tmp_path)
     subprocess.run([directory / "build.sh"], check=True)
     return directory
