@@ -3,13 +3,14 @@ files.
 """
 
 import re
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
 from google.protobuf import descriptor_pb2 as pb
 
 import protos
+from api_groups import CORE_CALLS, CallGroup, group_calls
 from mailraft.client.service_config import choose_policy
 from mailraft.router.core.methods import METHODS
 from mailraft.wire.method_policies import PUBLIC_PACKAGE
@@ -23,6 +24,17 @@ This page describes the package `mailraft.v1`. [api.md](../api.md) explains it b
 `service_config.json` that `mailraft protos` writes. The fields that most messages share, such as
 `request_id` and `state`, are explained under [common.proto](#commonproto).
 """
+INTRODUCTIONS = {
+    CallGroup.CORE: "A mail application needs only these. [Build an inbox](../inbox.md) uses them.",
+    CallGroup.APPLICATION: "These calls cover drafts, delivery, the feed and other special needs.",
+    CallGroup.ADMINISTRATIVE: "These calls manage accounts and the cluster, as `mailraft` does.",
+    CallGroup.INTERNAL: "mailraft's own processes make these calls. Applications do not need them.",
+}
+FILES = """## Files
+
+The rest of this page describes each file. Those with core calls are first, and those with only
+administrative or internal calls are last.
+"""
 
 RenderTable = Callable[[Iterable[str], Iterable[Iterable[str]]], str]
 SourcePath = tuple[int, ...]  # The field numbers and indexes that lead to a declaration.
@@ -30,23 +42,51 @@ _PREFIX = f".{PUBLIC_PACKAGE}."
 
 
 def render(generated: str, table: RenderTable) -> str:
-    """Return the page: an index, and then the services, messages and enums of each file."""
+    """Return the page: an index of each group of calls, and then a chapter for each file."""
     with TemporaryDirectory() as directory:
         compiled = protos.compile_descriptors(protos.PROTO, Path(directory) / "api.binpb")
         files = pb.FileDescriptorSet.FromString(compiled.read_bytes()).file
     public = sorted((each for each in files if each.package == PUBLIC_PACKAGE), key=_get_name)
-    index = [
-        (
-            _link(_get_name(file)),
-            ", ".join(_link(service.name) for service in file.service),
-            ", ".join(_link(each.name) for service in file.service for each in service.method),
-        )
-        for file in public
-    ]
-    parts = [PAGE.format(generated=generated), table(("file", "service", "methods"), index)]
+    groups = group_calls()
+    parts = [PAGE.format(generated=generated)]
+    for group in CallGroup:
+        parts += [f"## {group.value}", INTRODUCTIONS[group]]
+        if group is CallGroup.CORE:
+            parts.append(table(("call", "service", "summary"), _list_core_rows(public, table)))
+        else:
+            parts.append(table(("service", "calls"), _list_rows(public, groups, group)))
+    public.sort(key=lambda file: _rank_file(file, groups))
+    parts += [FILES, "\n".join(f"- {_link(_get_name(file))}" for file in public)]
     for file in public:
-        parts += _Chapter(file, table).render()
+        parts += _Chapter(file, table).render(groups)
     return "\n\n".join(part.strip() for part in parts if part) + "\n"
+
+
+def _list_core_rows(
+    files: Iterable[pb.FileDescriptorProto], table: RenderTable
+) -> Iterator[tuple[str, ...]]:
+    rows = {}
+    for file in files:
+        for service, method, summary in _Chapter(file, table).list_summaries():
+            rows[method] = (_link(method), _link(service), summary)
+    return (rows[name] for name in CORE_CALLS)
+
+
+def _list_rows(
+    files: Iterable[pb.FileDescriptorProto], groups: Mapping[str, CallGroup], group: CallGroup
+) -> Iterator[tuple[str, str]]:
+    services = [service for file in files for service in file.service]
+    for service in sorted(services, key=lambda each: each.name):
+        if links := [_link(each.name) for each in service.method if groups[each.name] is group]:
+            yield _link(service.name), ", ".join(links)
+
+
+def _rank_file(file: pb.FileDescriptorProto, groups: Mapping[str, CallGroup]) -> int:
+    """Return the position of the first group to which one of a file's calls belongs."""
+    order = list(CallGroup)
+    ranks = [order.index(groups[each.name]) for service in file.service for each in service.method]
+    # A file without calls has the types that applications use.
+    return min(ranks, default=order.index(CallGroup.APPLICATION))
 
 
 class _Chapter:
@@ -54,19 +94,27 @@ class _Chapter:
         self._file, self._table = file, table
         self._locations = {tuple(each.path): each for each in file.source_code_info.location}
 
-    def render(self) -> Iterator[str]:
+    def list_summaries(self) -> Iterator[tuple[str, str, str]]:
+        """Yield the service, the name and the first sentence of each method."""
+        for service_index, service in enumerate(self._file.service):
+            path = (self._file.SERVICE_FIELD_NUMBER, service_index, service.METHOD_FIELD_NUMBER)
+            for index, method in enumerate(service.method):
+                sentence = self._read_cell((*path, index)).partition(". ")[0]
+                yield service.name, method.name, f"{sentence.removesuffix('.')}."
+
+    def render(self, groups: Mapping[str, CallGroup]) -> Iterator[str]:
         file = self._file
         yield f"## {_get_name(file)}"
         yield self._read_comment((file.SYNTAX_FIELD_NUMBER,))
         for index, service in enumerate(file.service):
-            yield from self._render_service(service, (file.SERVICE_FIELD_NUMBER, index))
+            yield from self._render_service(service, (file.SERVICE_FIELD_NUMBER, index), groups)
         for index, message in enumerate(file.message_type):
             yield from self._render_message(message, "", (file.MESSAGE_TYPE_FIELD_NUMBER, index))
         for index, enum in enumerate(file.enum_type):
             yield from self._render_enum(enum, "", (file.ENUM_TYPE_FIELD_NUMBER, index))
 
     def _render_service(
-        self, service: pb.ServiceDescriptorProto, path: SourcePath
+        self, service: pb.ServiceDescriptorProto, path: SourcePath, groups: Mapping[str, CallGroup]
     ) -> Iterator[str]:
         yield f"### {service.name}"
         yield self._read_comment(path)
@@ -76,7 +124,8 @@ class _Chapter:
             yield f"#### {method.name}"
             yield f"{request} → {response}"
             yield self._read_comment((*path, service.METHOD_FIELD_NUMBER, index))
-            yield _describe_policy(f"/{PUBLIC_PACKAGE}.{service.name}/{method.name}")
+            policy = _describe_policy(f"/{PUBLIC_PACKAGE}.{service.name}/{method.name}")
+            yield f"Group: {_link(groups[method.name].value)}. {policy}"
 
     def _render_message(
         self, message: pb.DescriptorProto, scope: str, path: SourcePath
@@ -158,7 +207,7 @@ def _link_type(name: str) -> str:
 
 
 def _link(heading: str) -> str:
-    return f"[{heading}](#{heading.lower().replace('.', '')})"
+    return f"[{heading}](#{heading.lower().replace('.', '').replace(' ', '-')})"
 
 
 def _get_name(file: pb.FileDescriptorProto) -> str:

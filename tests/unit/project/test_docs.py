@@ -2,18 +2,22 @@
 
 import re
 import shlex
+import textwrap
 from typing import Any
 
 import pytest
 import typer
 
 import gen_docs
+from api_groups import CORE_CALLS
 from mailraft.cluster.cli import app
 from mailraft.cluster.errors import ExitCode
 from mailraft.cluster.process.settings import NodeSettings, RouterSettings
 from mailraft.wire.method_policies import PUBLIC_PACKAGE, load_methods
 
 COMMANDS = {path: (command, context) for path, command, context in gen_docs.list_commands()}
+INBOX_PAGE = gen_docs.DOCS / "inbox.md"
+INBOX_EXAMPLE = gen_docs.DOCS.parent / "examples/go/inbox.go"
 HELP_COLUMNS = 76  # A longer example would wrap in a terminal of 80 columns.
 # These are the ranges of RFC 1918.
 PRIVATE_ADDRESS = re.compile(r"(?<![\d.])(?:10\.\d+|172\.(?:1[6-9]|2\d|3[01])|192\.168)\.\d+\.\d+")
@@ -103,3 +107,22 @@ def test_the_api_reference_is_complete() -> None:
         assert not set(re.findall(r"\w+", " ".join(comments))) - words, path.name
     anchors = [each.lower().replace(".", "") for each in re.findall(r"(?m)^#+ (.+)", page)]
     assert not [each for each in re.findall(r"\]\(#(.+?)\)", page) if anchors.count(each) > 1]
+
+
+def test_the_core_calls_are_the_same_everywhere() -> None:
+    """The reference begins with the calls that the inbox page lists and that its example makes."""
+    reference = (gen_docs.DOCS / "reference/api-reference.md").read_text("utf-8")
+    assert tuple(re.findall(r"(?m)^\| \[(\w+)\]", reference.split("\n## ")[1])) == CORE_CALLS
+    screens = re.search(r"(?s)\| Round trips \|.*?\n\n", INBOX_PAGE.read_text("utf-8"))[0]
+    assert tuple(dict.fromkeys(re.findall(r"\[(\w+)\]\(reference/", screens))) == CORE_CALLS
+    called = re.findall(r"(?:Client\(conn\)\.|BatchItem_)(\w+)", INBOX_EXAMPLE.read_text("utf-8"))
+    assert set(called) == set(CORE_CALLS)
+
+
+def test_the_code_of_the_inbox_page_is_from_its_example() -> None:
+    """Each Go block is an excerpt of the program that the suite go-example runs."""
+    example = INBOX_EXAMPLE.read_text("utf-8")
+    blocks = re.findall(r"(?ms)^```go\n(.*?)^```", INBOX_PAGE.read_text("utf-8"))
+    assert blocks
+    for block in blocks:
+        assert any(textwrap.indent(block, "\t" * depth) in example for depth in range(4)), block
