@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import math
+import operator
 import re
 from pathlib import Path
 
@@ -48,6 +49,7 @@ def _render(template: str) -> str:
         "whole": lambda value: f"{value:,.0f}",
         "planned": lambda cell: math.ceil(round(parse_number(cell) * 100, 6)) / 100,
     }
+    environment.tests["contains"] = operator.contains
     # A new benchmark has no result yet, so its section tests `NAME is defined`.
     results = {name.replace("-", "_"): RecordedResult(name) for name in list_measured()}
     text = environment.get_template(template).render(

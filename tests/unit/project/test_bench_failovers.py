@@ -52,8 +52,8 @@ def test_a_figure_above_its_limit_is_reported(name):
     assert sentence.startswith(TITLES[name])
 
 
-def test_both_pages_show_all_four_pauses(monkeypatch, tmp_path):
-    """The README and the manual have each pause with its timeouts."""
+def test_the_pages_show_the_pauses(monkeypatch, tmp_path):
+    """The manual has each pause with its timeouts, and the README those with the default ones."""
     shutil.copytree(figures.RESULTS, tmp_path, dirs_exist_ok=True)
     monkeypatch.setattr(figures, "RESULTS", tmp_path)
     monkeypatch.setenv(figures.DIRECTORY_VARIABLE, str(tmp_path))
@@ -65,6 +65,6 @@ def test_both_pages_show_all_four_pauses(monkeypatch, tmp_path):
     path.write_text(f"{path.read_text()}\n{CONDITIONS_LABEL}: abc\n")
     readme, manual = pages.render_pages().values()
     assert len(pauses) == 4
+    assert "for 0.50 s after a leader was killed, and for 0.50 s after it was frozen" in readme
     for row in pauses:
-        assert f"| {TITLES[row]} | 0.50 s | etcd: 0.25 s |" in readme
         assert f"| {TITLES[row]}, s | 0.50 | 0.25 |" in manual
