@@ -5,7 +5,8 @@ loop lag adds to the latency of every RPC, so it is the signal for lowering thei
 
 Indexing is limited by CPU time instead, because it holds the GIL. An idle node indexes at full
 speed. A busy node defers the work at first, because bursts are short, and then allows it a growing
-share, so that the indexes are completed under any load.
+share, so that the indexes are completed under any load. While requests are slow for lack of an
+index, deferring it would cost more time than it saves, so it gets the guaranteed share at once.
 
 Work that must finish has a guaranteed share of the node's time, which lag does not reduce. Short
 pauses are not enough for that, because on a saturated node each step also waits for the event loop,
@@ -54,6 +55,7 @@ BUSY_S = 0.25
 CPU_SHARE_MIN = 0.01
 CPU_SHARE_NORMAL = 0.1
 RAMP_S = 300.0
+URGENT_S = 10.0  # A backlog has the guaranteed share for this long after it has delayed a request.
 PAUSE_MAX_S = 10.0  # A step holds a pinned view, so even a long step is not followed by more.
 
 # Reads that wait for the disk with the GIL held may stop a busy node's event loop for this share of
@@ -209,6 +211,7 @@ class Throttle:
         self._resume_at_s = -math.inf
         self._step_start_s = math.inf  # The time at which the current step was due to begin.
         self._backlog_since_s: float | None = None
+        self._urgent_until_s = -math.inf
         self.set_rate(bytes_per_s)
 
     def set_rate(self, bytes_per_s: int) -> None:
@@ -242,6 +245,10 @@ class Throttle:
         self._backlog_since_s = time.monotonic()
         self._step_start_s = math.inf
 
+    def note_urgency(self) -> None:
+        """Record that a request is slow because of the backlog."""
+        self._urgent_until_s = time.monotonic() + URGENT_S
+
     async def pace_cpu(self, cpu_s: float) -> None:
         """Wait after a step that used `cpu_s`, until the node is idle or has had its share."""
         now_s = time.monotonic()
@@ -260,6 +267,8 @@ class Throttle:
             now_s = time.monotonic()
 
     def _compute_cpu_share(self, now_s: float) -> float:
+        if now_s < self._urgent_until_s:
+            return self._budget.claim_share(self.sizer)
         if self._backlog_since_s is None:
             return CPU_SHARE_NORMAL
         progress = (now_s - self._backlog_since_s) / RAMP_S

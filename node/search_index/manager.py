@@ -79,6 +79,9 @@ DELETE_BELOW, STOP_BELOW, RESUME_ABOVE = 1.5, 2.0, 2.5
 # A page that lacks this many summaries closes the account's run. A client that fetches each new
 # message on arrival does not, because it would cause one update for each message.
 MISSING_SUMMARIES_MIN = 8
+# A search parses each message that the index lacks, which costs about as much as indexing it. From
+# this number on, such searches could take the time that the index needs to catch up.
+URGENT_MESSAGES_MIN = 32
 _STATUS_ACCOUNTS = 100  # The accounts that a status report reads before it yields.
 _QUEUED_ACCOUNTS = 10_000  # The accounts that a scan adds to the queue before it yields.
 
@@ -290,6 +293,9 @@ class SearchIndex:
         if not is_usable or lookup.unindexed_count:
             self._wanted = replica.group, prefix
             shard.expedite(prefix)
+        unindexed_count = lookup.unindexed_count if is_usable else snapshot.record.next_message
+        if unindexed_count >= URGENT_MESSAGES_MIN:
+            self._throttle.note_urgency()
         return lookup if is_usable else None
 
     async def read_summaries(

@@ -219,6 +219,25 @@ def test_a_step_is_bounded_and_shrinks_when_the_waits_end(unit_s):
     assert sizer.scale == 1
 
 
+@pytest.mark.parametrize(
+    ("urgent_s", "share"), [(60, throttling.GUARANTEED_SHARE), (0, throttling.CPU_SHARE_MIN)]
+)
+def test_a_new_backlog_gets_the_guaranteed_share_while_it_is_urgent(monkeypatch, urgent_s, share):
+    """It returns to the smallest share once no request waits for it."""
+    monkeypatch.setattr(throttling, "URGENT_S", urgent_s)
+    budget = BackgroundBudget()
+    throttle = Throttle(budget)
+
+    async def step():
+        throttle.begin_backlog()
+        throttle.note_urgency()
+        await asyncio.sleep(UNIT_S)
+        await throttle.pace_cpu(UNIT_S)
+
+    [count] = count_steps(budget, [step])
+    assert count * UNIT_S / 10 == pytest.approx(share, rel=0.05)
+
+
 def test_an_old_backlog_gets_the_guaranteed_share_despite_waits(monkeypatch):
     """An index therefore catches up even if the node is saturated by writes."""
     monkeypatch.setattr(throttling, "RAMP_S", 0.01)

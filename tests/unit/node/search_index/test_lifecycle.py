@@ -8,6 +8,7 @@ import subprocess
 import sys
 from collections.abc import AsyncIterator
 from pathlib import Path
+from unittest import mock
 
 import pytest
 
@@ -171,6 +172,21 @@ async def test_changes_are_collected_unless_a_search_needs_them(
     monkeypatch.setattr(manager, "COLLECT_S", 0)
     await node.append([make_message("apple")])
     await wait_until(lambda: node.read_metric("messages_total") == 6)
+
+
+@pytest.mark.parametrize("has_index", [False, True])
+async def test_a_search_of_much_unindexed_mail_makes_indexing_urgent(node, has_index):
+    """A few new messages do not, because every active account has some."""
+    await node.append([make_message("apple")])
+    if has_index:
+        await node.index.fill()
+    with mock.patch.object(node.index._throttle, "note_urgency") as note_urgency:
+        await node.append([make_message("apple")])
+        await node.find("apple")
+        assert not note_urgency.called
+        await node.append([make_message("apple")] * manager.URGENT_MESSAGES_MIN)
+        await node.find("apple")
+        assert note_urgency.called
 
 
 async def test_a_restarted_node_uses_its_index_before_any_update(node: IndexedNode) -> None:
