@@ -104,15 +104,16 @@ class OldGrantees:
                 shard = await self._find_shard(name, known)
                 snapshot = await call_store(self._store, read_account, shard, name)
                 clock_ms = await call_store(self._store, lambda: shard.clock_ms)
-                # A source that ends before the creation knows of no change.
-                if clock_ms < live.created_time_ms:
-                    return ""
-                if (
-                    not snapshot
-                    or to_account(name, snapshot.record).incarnation != live.incarnation
-                ):
-                    return f"{identifier} was deleted or renamed in the lost changes"
-                members, removed = await self._compare_members(snapshot, members)
+                removed: list[str] = []
+                # A source that ends before the creation knows of no change to this account. It may
+                # still know of changes to the members, who can be in other shards.
+                if clock_ms >= live.created_time_ms:
+                    if (
+                        not snapshot
+                        or to_account(name, snapshot.record).incarnation != live.incarnation
+                    ):
+                        return f"{identifier} was deleted or renamed in the lost changes"
+                    members, removed = await self._compare_members(snapshot, members)
             except _SOURCE_ERRORS as error:
                 return f"the lost changes of {identifier} cannot be read: {error}"
             if removed:

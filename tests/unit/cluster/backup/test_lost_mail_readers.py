@@ -8,6 +8,7 @@ from mailraft.accounts.shares.names import to_grantee
 from mailraft.client import NewMessage
 from mailraft.cluster.backup.create import create
 from mailraft.cluster.backup.format.store import DirectoryStore
+from mailraft.cluster.backup.restoring.shard_state import ShardState
 from mailraft.cluster.backup.shard_map import find_shard
 from mailraft.v1.rights_pb2 import Grant
 from recovered_site import RecoveredSite, build_message
@@ -195,6 +196,24 @@ async def test_a_lost_removal_or_deletion_of_a_reader_counts_as_a_revocation(
     mail = await site.list_mail("alice")
     diverted = {f"{each} (restored)" for each in ("left", "gone", "with-lee", "lee")}
     assert {name for name in mail if mail[name]} == {"kim", "same", "more", *diverted}
+
+
+async def test_the_members_of_a_group_that_is_newer_than_the_source_are_examined(
+    shared_site, monkeypatch
+):
+    """The source of the group's shard ends early, but that of its member shows the deletion."""
+    site = shared_site
+    lee = await site.client.get_account("lee")
+    await site.cut()
+    await site.client.delete_account("lee", force=True)
+    await append(site, site.folders["with-lee"], "lost")
+    await append(site, site.folders["same"], "lost")
+    old = await site.save()
+    await site.recover()
+    monkeypatch.setattr(ShardState, "clock_ms", lee.created_time_ms)
+    await site.restore(old, "alice")
+    mail = await site.list_mail("alice")
+    assert {name for name in mail if mail[name]} == {"same", "with-lee (restored)"}
 
 
 async def test_a_group_that_reads_the_whole_account_needs_its_removals_first(shared_site):
