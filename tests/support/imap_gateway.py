@@ -23,6 +23,7 @@ from mailraft.gateway.auth.logins import (
 from mailraft.gateway.imap import ImapServer, ImapSettings
 from mailraft.node.services.base import BoundService, NodeBackend, create_grpc_handler
 from site_builder import InProcessSite
+from waiting import wait_until
 
 PASSWORD = "secret"  # noqa: S105  # of everybody here
 
@@ -73,6 +74,8 @@ def hide_list_flags(monkeypatch: pytest.MonkeyPatch) -> None:
 async def run_single_node(data_dir: Path, feature_level: int | None = None) -> AsyncIterator[str]:
     """Run a single-node cluster with its data in the given directory, and yield its address."""
     async with InProcessSite(data_dir, feature_level=feature_level, data_dir=data_dir) as site:
+        # Without a leader, the round would pause before its second attempt.
+        await wait_until(lambda: site.leader, poll_s=0.001)
         await site.running[1].name_pointers.run_round()
         yield site.addresses["node"]
 
