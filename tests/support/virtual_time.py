@@ -20,6 +20,8 @@ class _JumpingSelector(selectors.DefaultSelector):
 
 
 class _VirtualLoop(asyncio.SelectorEventLoop):
+    has_virtual_time = True
+
     def __init__(self):
         self._clock = _JumpingSelector()
         super().__init__(self._clock)
@@ -30,6 +32,12 @@ class _VirtualLoop(asyncio.SelectorEventLoop):
     def advance(self, duration_s):
         """Simulate work that blocks the loop."""
         self._clock.now_s += duration_s
+
+
+async def pass_virtual_time(duration_s):
+    """Sleep in a helper whose caller provides the virtual time, and fail on a real event loop."""
+    assert hasattr(asyncio.get_running_loop(), "has_virtual_time"), "this would be a real sleep"
+    await asyncio.sleep(duration_s)
 
 
 def run_in_virtual_time(coroutine):

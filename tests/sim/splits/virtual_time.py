@@ -23,6 +23,8 @@ class _SkippingSelector(selectors.SelectSelector):
 
 
 class _VirtualLoop(asyncio.SelectorEventLoop):
+    has_virtual_time = True
+
     def __init__(self):
         self._clock = _SkippingSelector()
         super().__init__(self._clock)

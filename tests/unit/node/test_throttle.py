@@ -16,6 +16,7 @@ from mailraft.node.common.throttle import (
     BackgroundBudget,
     Throttle,
 )
+from virtual_time import pass_virtual_time
 
 MIB = 1 << 20
 
@@ -87,7 +88,7 @@ def count_steps(budget, steps, request_interval_s=0.01):
     async def serve():
         while True:
             budget.note_activity()
-            await asyncio.sleep(request_interval_s)
+            await pass_virtual_time(request_interval_s)
 
     async def repeat(number):
         while True:
@@ -133,7 +134,7 @@ def test_the_cpu_share_depends_on_the_load_and_the_age_of_the_backlog(
     async def step(throttle):
         if is_new:
             throttle.begin_backlog()
-        await asyncio.sleep(step_s)
+        await pass_virtual_time(step_s)
         await throttle.pace_cpu(step_s)
 
     steps = [partial(step, Throttle(budget)) for _ in range(tasks)]
@@ -149,7 +150,7 @@ def test_reads_may_stall_a_busy_node_only_briefly(request_interval_s, share):
     throttle = Throttle(budget)
 
     async def step():
-        await asyncio.sleep(0.01)
+        await pass_virtual_time(0.01)
         stalls.append(0.01)
         await throttle.pace(0)
 
@@ -165,10 +166,10 @@ def create_step(throttle, wait_s, durations_s):
     """Return a step that waits for the event loop, works, and adds its duration to a list."""
 
     async def step():
-        await asyncio.sleep(wait_s)
+        await pass_virtual_time(wait_s)
         scale = throttle.sizer.scale
         with throttle.sizer.measure():
-            await asyncio.sleep(scale * UNIT_S)
+            await pass_virtual_time(scale * UNIT_S)
         durations_s.append(scale * UNIT_S)
         await throttle.pace(int(scale * UNIT_BYTES))
 
@@ -231,7 +232,7 @@ def test_a_new_backlog_gets_the_guaranteed_share_while_it_is_urgent(monkeypatch,
     async def step():
         throttle.begin_backlog()
         throttle.note_urgency()
-        await asyncio.sleep(UNIT_S)
+        await pass_virtual_time(UNIT_S)
         await throttle.pace_cpu(UNIT_S)
 
     [count] = count_steps(budget, [step])
@@ -249,7 +250,7 @@ def test_an_old_backlog_gets_the_guaranteed_share_despite_waits(monkeypatch):
         if not durations_s:
             throttle.begin_backlog()
         durations_s.append(throttle.sizer.scale * UNIT_S)
-        await asyncio.sleep(0.05 + durations_s[-1])
+        await pass_virtual_time(0.05 + durations_s[-1])
         await throttle.pace_cpu(durations_s[-1])
 
     count_steps(budget, [step])

@@ -12,7 +12,7 @@ import pytest
 from mailraft.wire import errors
 from mailraft.wire.fairness import fair_queue, usage
 from mailraft.wire.fairness.fair_queue import FairQueue
-from virtual_time import run_in_virtual_time
+from virtual_time import pass_virtual_time, run_in_virtual_time
 
 CAPACITY = 500
 ACCOUNTS = [f"user{number}" for number in range(100)]
@@ -44,7 +44,7 @@ class Server:
                 if account in self.stuck:
                     await asyncio.Event().wait()
                 self._free_s[bulkhead] = max(self._free_s[bulkhead], self.now()) + self.service_s
-                await asyncio.sleep(self._free_s[bulkhead] - self.now() + self.link_s)
+                await pass_virtual_time(self._free_s[bulkhead] - self.now() + self.link_s)
         except errors.OverloadedError:
             outcome = "refused"
         except TimeoutError:
@@ -56,7 +56,7 @@ class Server:
         async def repeat():
             while True:
                 if await self.call(*arguments) != "ok":
-                    await asyncio.sleep(1)
+                    await pass_virtual_time(1)
 
         for _ in range(count):
             self._spawn(repeat())
@@ -65,7 +65,7 @@ class Server:
         async def generate():
             while True:
                 self._spawn(self.call(*arguments))
-                await asyncio.sleep(self._random.expovariate(per_s))
+                await pass_virtual_time(self._random.expovariate(per_s))
 
         self._spawn(generate())
 
