@@ -437,3 +437,14 @@ def test_older_nodes_receive_nothing_new(tmp_path):
             desk.update(state, desk.bob)
         with pytest.raises(errors.FeatureNotEnabledError):
             client.modify_keywords(desk.name, thread, add=["$seen"])
+
+
+def test_a_thread_of_a_grantee_splits_when_its_link_is_expunged(desk):
+    """Only the messages that a grantee can still see connect its threads."""
+    desk.grant(desk.inbox)
+    desk.add(desk.inbox, "a")
+    desk.add(desk.inbox, "b")
+    link = desk.add(desk.inbox, "link", "a b")
+    assert desk.query(desk.inbox, desk.bob).total == 1
+    desk.mail.expunge_messages(desk.name, [link.message_id])
+    assert desk.query(desk.inbox, desk.bob).total == 2

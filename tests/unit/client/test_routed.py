@@ -6,6 +6,7 @@ import asyncio
 import time
 from contextlib import closing
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 from tests.unit.router.fakes import FakeCluster, fake_cluster, make_delivery
@@ -13,7 +14,7 @@ from tests.unit.router.fakes import FakeCluster, fake_cluster, make_delivery
 from mailraft.client import AsyncClient, Client
 from mailraft.router.blocking.dispatch import BlockingDispatcher
 from mailraft.router.core.call import LEADER_SILENT_S
-from mailraft.v1 import cluster_pb2, common_pb2, delivery_pb2, error_pb2
+from mailraft.v1 import cluster_pb2, common_pb2, delivery_pb2, document_pb2, error_pb2
 from mailraft.wire.credentials import Insecure
 
 QUORUM_UNAVAILABLE = error_pb2.ERROR_REASON_QUORUM_UNAVAILABLE
@@ -135,3 +136,14 @@ async def test_an_unknown_outcome_is_reported_despite_other_errors() -> None:
         assert calls > 1, "COMMIT_UNKNOWN must be retried, because the delivery has a request_id"
         assert first.reason in {QUORUM_UNAVAILABLE, COMMIT_UNKNOWN}
         assert last.reason == COMMIT_UNKNOWN
+
+
+async def test_a_shard_that_was_not_checked_may_be_due(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Only a shard that was checked and has no due documents is left out."""
+    response = document_pb2.ListDueDocumentsResponse(checked_shards=[1, 2], due_shards=[2])
+    async with (
+        fake_cluster(1) as cluster,
+        AsyncClient(list_addresses(cluster), insecure=True) as mail,
+    ):
+        monkeypatch.setattr(mail, "_send", AsyncMock(return_value=response))
+        assert await mail.find_due_shards([1, 2, 3], ["queue/smtp"]) == [2, 3]

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, closing
 from pathlib import Path
 from typing import Any, cast
 from unittest import mock
@@ -35,6 +35,7 @@ from mailraft.node.consensus.host import RaftHost
 from mailraft.node.consensus.settings import RaftSettings
 from mailraft.node.engine import keys
 from mailraft.node.engine.files import quarantine
+from mailraft.node.engine.files.kept_store import KeptStore
 from mailraft.node.engine.store import COPY_DIRECTORY, NodeStore
 from mailraft.node.mailstore.machine import MailStateMachine
 from mailraft.node.recovery import service as recovery
@@ -43,6 +44,7 @@ from mailraft.node.recovery.service import RecoveryService
 from mailraft.node.repair.copies import KeptCopies
 from mailraft.node.repair.quarantine_release import COMPLETE_CHECKS
 from mailraft.node.repair.repairs import RepairManager
+from mailraft.node.repair.replayed_replica import ReplayedReplica
 from mailraft.node.runtime.hosting import ReplicaManager
 from mailraft.node.runtime.loop import Runtime
 from mailraft.v1 import cluster_pb2
@@ -481,3 +483,19 @@ async def test_an_abandoned_replica_stops_even_if_it_cannot_be_copied(half_rebui
         await node.runtime.run_between_steps(apply_map)
         assert GROUP not in node.replicas
         assert len(node.copies.kept_names) == 1
+
+
+def test_a_replayed_replica_has_the_rows_of_its_whole_log(
+    tmp_path: Path, entries: list[Entry]
+) -> None:
+    """A scan returns the same rows, whether or not the node has applied the last entries."""
+    scans = []
+    for applied in (3, 5):
+        directory = tmp_path / str(applied)
+        with closing(NodeStore.open(directory, cluster_id=CLUSTER, node=1)) as store:
+            store.create_group(GROUP, VOTERS[0], THREE)
+            fill(store, entries[:5], applied)
+        kept = KeptStore(directory / "db")
+        with closing(kept), closing(ReplayedReplica(kept, GROUP)) as replayed:
+            scans.append(list(replayed.scan(b"\x01", b"\xff")))
+    assert scans[0] == scans[1] != []

@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import functools
 import gc
+import logging
 import shutil
 import socket
 import ssl
@@ -293,8 +294,11 @@ async def test_a_stalled_port_falls_back_to_grpc(nodes: TwoNodes) -> None:
     nodes.patch.setattr(framed_stream, "STALL_S", 0.1)
     await nodes.start_receiver()
     await nodes.start_link(LinkState.FRAMED)
+    log = Mock()
+    nodes.patch.setattr("mailraft.node.peers.link.log.log", log)
     await nodes.port_network.cut(BOTH_WAYS)
     await nodes.send_until(LinkState.STALLED)
+    assert logging.WARNING in [each.args[0] for each in log.call_args_list]
     await nodes.assert_delivers()
     await nodes.port_network.heal()
     await nodes.wait_for(LinkState.FRAMED)

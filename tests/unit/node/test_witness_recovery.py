@@ -23,7 +23,14 @@ from tests.unit.node.test_recovery import SHARD, replica
 from backed_up_shard import CLUSTER, GROUP
 from mailraft.cluster.ops import recovery
 from mailraft.internal.v1 import recovery_service_pb2 as pb
-from mailraft.node.common.interfaces import AppendEntries, Entry, EntryKind, replica_id
+from mailraft.node.common.interfaces import (
+    AppendEntries,
+    DiscardLog,
+    Entry,
+    EntryKind,
+    LogBase,
+    replica_id,
+)
 from mailraft.node.engine.files import quarantine
 from mailraft.node.engine.store import NodeStore
 from mailraft.node.recovery import witness_log
@@ -173,6 +180,8 @@ async def test_joining_logs_that_differ_is_detected(
     monkeypatch.setattr(witness_log.WitnessTail, "check_continues", lambda *_: None)
     conflicting = Entry(entries[RECEIVED].index, entries[0].term + 1, EntryKind.NOOP)
     create_survivor(tmp_path / "n1", [*entries[:RECEIVED], conflicting], quarantined=False)
+    # The log of the witness may begin exactly where that of the full replica ends.
+    witness.write([DiscardLog(GROUP, LogBase(conflicting.index, entries[0].term, THREE))])
     async with running(tmp_path / "n1") as node:
         await force(node, witness, conflicting.index, entries[-1])
         assert node.count_messages() == MESSAGES - 1

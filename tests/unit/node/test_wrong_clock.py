@@ -214,6 +214,8 @@ async def test_documents_and_freezes_return_to_the_present(host):
     await client.write_documents("ann", [lock, retry])
     await client.update_account("ann", freeze_ms=60_000)
     await host.jump(-YEAR_MS)
+    with pytest.raises(errors.OverloadedError, match="frozen"):
+        await client.create_mailbox("ann", "New")
     await host.wait(HOUR_MS)
     await host.deliver()
     assert [each.name async for each in client.list_documents("ann")] == ["a/old", "a/retry"]

@@ -14,7 +14,7 @@ from mailraft.v1 import blob_pb2
 from mailraft.wire import errors, feature_levels, limits
 from mailraft.wire.fairness import fair_queue, seat_limit, usage
 from mailraft.wire.memory import MIB, process_budget
-from mailraft.wire.server import access, admission, call_memory, receiving
+from mailraft.wire.server import access, admission, call_memory, incoming, receiving
 from mailraft.wire.server.interceptor import Interceptor
 from mailraft.wire.server.rate_limits import (
     RESERVED_CALLS,
@@ -109,12 +109,13 @@ class Server:
         handler = grpc.unary_unary_rpc_method_handler(self._respond)
         return await self.start(path, handler, context)
 
-    async def upload(self, receive, context):
+    async def upload(self, receive, context, size_bytes=0):
         """Start an upload, and send its header."""
         parse = blob_pb2.UploadBlobRequest.FromString
         handler = grpc.stream_unary_rpc_method_handler(receive, parse)
         task = await self.start(UPLOAD, handler, context)
         header = blob_pb2.UploadHeader(account_id="alice", request_id=RequestIdGenerator().next())
+        header.size_bytes = size_bytes
         await context.send(blob_pb2.UploadBlobRequest(header=header))
         return task
 
@@ -234,7 +235,8 @@ async def test_a_buffered_upload_has_no_seat_while_it_waits_for_memory(server):
     assert [len(each.data) for each in blobs] == [count * limits.CHUNK_BYTES] * 2
 
 
-async def test_a_buffered_upload_is_stored_with_a_seat(server, monkeypatch):
+@pytest.mark.parametrize("size_bytes", [0, 2 * limits.CHUNK_BYTES])
+async def test_a_buffered_upload_is_stored_with_a_seat(server, monkeypatch, size_bytes):
     """Otherwise, a caller that omits the checksum would bypass the queue."""
     during_work = []
 
@@ -246,7 +248,7 @@ async def test_a_buffered_upload_is_stored_with_a_seat(server, monkeypatch):
     context = Context()
     dispatcher = Mock()
     dispatcher.table.topology.feature_level = feature_levels.UPLOAD_EVICTION
-    task = await server.upload(handlers._make_upload_handler(dispatcher), context)
+    task = await server.upload(handlers._make_upload_handler(dispatcher), context, size_bytes)
     for _ in range(2):
         await context.send(blob_pb2.UploadBlobRequest(chunk={"data": b"x" * limits.CHUNK_BYTES}))
     await context.send(None)
@@ -511,3 +513,18 @@ async def test_routers_and_gateways_keep_their_seats(monkeypatch, busy, quiet, i
     for each in calls:
         each.close()
     assert is_waiting == is_limited
+
+
+async def test_a_trickling_upload_times_out(server, clock, monkeypatch):
+    """The waits for the chunks add up, although each is shorter than the grace period."""
+
+    async def receive(requests, _context):
+        return [each async for each in requests]
+
+    monkeypatch.setattr(incoming, "time", clock)
+    context = Context()
+    await server.upload(receive, context)
+    for _ in range(2):
+        clock.advance(incoming.UPLOAD_GRACE_S - 1)
+        await context.send(blob_pb2.UploadBlobRequest(chunk={"data": b"x"}))
+    assert context.status is grpc.StatusCode.DEADLINE_EXCEEDED
