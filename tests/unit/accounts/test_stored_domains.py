@@ -21,6 +21,7 @@ from mailraft.accounts.domains.records import (
     ACCOUNT,
     NAMES_PREFIX,
     POLICY_DOCUMENT,
+    PREFIX,
     SETTINGS_DOCUMENT,
     DomainRecord,
 )
@@ -72,6 +73,9 @@ async def test_alias_domains_form_no_chains(client):
             await store.update(replace(other, alias_of=target))
     with pytest.raises(DomainAliasError, match="still has alias domains"):
         await store.update(replace(await store.get("a.example"), alias_of="c.example"))
+    # A restore can bring back the pointer of a former alias domain.
+    await client.write_documents(ACCOUNT, [PutDocument(f"{PREFIX}aliases/a.example/c.example")])
+    assert await store.list_alias_domains("a.example") == ["b.example"]
 
 
 async def test_a_new_alias_domain_stops_the_deletion_of_its_target(client, monkeypatch):

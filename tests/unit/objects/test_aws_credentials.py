@@ -9,7 +9,7 @@ import ssl
 import threading
 import time
 from collections.abc import Iterator
-from datetime import UTC, datetime
+from datetime import datetime, timedelta, timezone
 from http.server import BaseHTTPRequestHandler, HTTPServer
 from pathlib import Path
 from types import SimpleNamespace
@@ -149,7 +149,7 @@ def test_a_credential_process_is_run_again_before_its_credentials_expire(
     profile.write_text(f'[default]\ncredential_process = cat "{output}"\n')
 
     def issue(key_id: str) -> None:
-        expiration = datetime.fromtimestamp(now_s + 3600, UTC).isoformat()
+        expiration = datetime.fromtimestamp(now_s + 3600, timezone(timedelta(hours=2))).isoformat()
         fields = {"Version": 1, "AccessKeyId": key_id, "SecretAccessKey": "s"}
         output.write_text(json.dumps(fields | {"SessionToken": "t", "Expiration": expiration}))
 

@@ -113,6 +113,8 @@ def test_strings_are_literal_unless_extensions_are_required():
     script = compile_script('\ufeffREQUIRE "fileinto"; FileInto "${a}${hex:41}"; # no line end')
     result = run([script], Message.from_bytes(MESSAGE), Context())
     assert result.actions == (Store("${a}${hex:41}"),)
+    script = compile_script('require ["fileinto", "encoded-character"]; fileinto "${a}${hex:41}";')
+    assert run([script], Message.from_bytes(MESSAGE), Context()).actions == (Store("${a}A"),)
 
 
 @pytest.mark.parametrize(

@@ -238,6 +238,7 @@ async def test_large_restore_is_refused_as_a_whole(site, monkeypatch):
     monkeypatch.setattr(deleted_mail, "RESTORED_MESSAGES_MAX", 2)
     assert "more than 2 messages" in (await user.post("/account/deleted/period", hours="1")).text
     monkeypatch.undo()
+    monkeypatch.setattr(deleted_mail, "RESTORED_MESSAGES_MAX", 3)
     await site.store.update_account(name, max_messages=2)
     assert "does not fit" in (await user.post("/account/deleted/period", hours="1")).text
     await site.store.update_account(name, max_messages=3)

@@ -104,3 +104,12 @@ async def test_an_owner_completes_the_interrupted_rename_of_its_grantee(client):
     await AccountRename(client, ANN, "amy@old.test").run(keep_old_address=False)
     await AccountRename(client, BOB, "rob@old.test").run()
     assert await list_visible(client, "rob@old.test") == {"amy@old.test/INBOX": "lr"}
+
+
+async def test_a_repeated_copy_updates_changed_rights(client):
+    """Rights that were reduced between two attempts of a rename are also reduced in the copy."""
+    await share(client, ANN, "bob", "lr", path="")
+    await share(client, CAT, "bob", "lrs", path="")
+    source, copy = [await client.get_account(each) for each in (ANN, CAT)]
+    await rights.copy_grants(client, source, copy, {}, "", moves_anyone=False)
+    assert [each.rights for each in await client.list_rights(CAT)] == ["lr"]

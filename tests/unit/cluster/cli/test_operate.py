@@ -7,6 +7,7 @@ import tomllib
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any, Self
+from unittest.mock import AsyncMock
 
 import pytest
 from google.protobuf.field_mask_pb2 import FieldMask
@@ -18,9 +19,11 @@ from mailraft.cluster.control.meta.settings import DEFAULTS
 from mailraft.cluster.control.overview import build_overview
 from mailraft.cluster.control.topology import mapfile
 from mailraft.cluster.errors import ExitCode
+from mailraft.cluster.ops import operator
 from mailraft.cluster.ops.status import ClusterStatus
 from mailraft.v1 import admin_pb2, cluster_pb2, job_pb2
 from mailraft.wire import errors
+from mailraft.wire.credentials import Insecure
 from observed_cluster import GIB, make_observation, with_silent_node
 
 SERVER = ("--server", "127.0.0.1:1", "--insecure")
@@ -143,7 +146,8 @@ class FakeCluster:
 
     async def watch(self, job_id: str, *, deadline_s: float) -> AsyncIterator[job_pb2.Job]:
         assert deadline_s > 0
-        yield build_job(DRAIN, int(job_id[1:]))
+        for _ in range(2):  # A job can change without visible progress.
+            yield build_job(DRAIN, int(job_id[1:]))
         yield build_job(DRAIN, int(job_id[1:]), self.final_state)
 
     def _record(self, operation: str, value: Any, *, validate: bool) -> None:
@@ -210,6 +214,7 @@ def test_a_drain_is_waited_for(fake: FakeCluster) -> None:
     result = run("node", "drain", "n3")
     assert result.stdout == "n3 leaders 0→0 in 2.0 s\n"
     assert result.stderr.splitlines()[0] == "drain n3: 1/3 moving replicas"
+    assert result.stderr.count("1/3 moving replicas") == 1
     assert fake.changed == [("drain", 3)]
 
 
@@ -458,3 +463,13 @@ def test_leader_zones_are_set_as_a_list(fake: FakeCluster) -> None:
     assert fake.changed[-1] == ("settings", {"leader_zones": []})
     assert run("settings", "get", "leader_zones").stdout == "none\n"
     assert run("settings", "set", "leader_zones=a,,b").exit_code == ExitCode.USAGE
+
+
+async def test_a_watch_reports_each_version_of_a_job_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A poll that finds the job unchanged yields nothing."""
+    monkeypatch.setattr(operator, "RETRY_DELAY_S", 0)
+    running = job_pb2.Job(version=1, state=job_pb2.JOB_STATE_RUNNING)
+    finished = job_pb2.Job(version=2, state=job_pb2.JOB_STATE_SUCCEEDED)
+    client = operator.AdminClient("", Insecure())
+    monkeypatch.setattr(client, "job", AsyncMock(side_effect=[running, running, finished]))
+    assert [each async for each in client.watch("j1", deadline_s=60)] == [running, finished]

@@ -124,6 +124,10 @@ def test_an_export_can_be_imported():
     run("mail import --match dan out/%u --create --keep-rights")
     assert list_rights("dan") == {("INBOX", "bob"): "lrs", ("INBOX", "group:sales team"): "lr"}
     run("share revoke alice bob")
+    run("share grant alice carol --mailbox INBOX --rights s")
+    run("mail export alice out/dan --format maildir")
+    assert "user=carol s\n" in Path("out/dan/dovecot-acl").read_text()  # She is not in the group.
+    run("share revoke alice carol")
     run("group delete 'sales team' --yes")
     run("mail export alice out/dan --format maildir")
     assert not Path("out/dan/dovecot-acl").exists()

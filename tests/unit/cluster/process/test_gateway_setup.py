@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import shutil
+import socket
 import subprocess
 from pathlib import Path
 from typing import Any
@@ -142,6 +143,9 @@ def test_socket_paths_are_checked(tmp_path: Path) -> None:
         with pytest.raises(SettingsError, match=f"lmtp_address: .*{reason}"):
             preflight.check(build_gateway_settings(insecure=True, lmtp_address=path))
     path = f"{tmp_path}/s"
+    preflight.check(build_gateway_settings(insecure=True, lmtp_address=path))
+    with socket.socket(socket.AF_UNIX) as stale:
+        stale.bind(path)
     preflight.check(build_gateway_settings(insecure=True, lmtp_address=path))
     with pytest.raises(SettingsError, match="the same as imap_address"):
         preflight.check(build_gateway_settings(insecure=True, lmtp_address=path, imap_address=path))

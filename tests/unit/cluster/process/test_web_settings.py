@@ -10,7 +10,9 @@ from cli_runner import run_line
 from mailraft.cluster.local import web
 from mailraft.cluster.ops.certs import authority
 from mailraft.cluster.process import settings
-from mailraft.cluster.process.settings import fields
+from mailraft.cluster.process.login_backends import build_login_options
+from mailraft.cluster.process.settings import WebSettings, fields
+from mailraft.cluster.process.web import _build_sso
 from mailraft.wire.server.access import Role
 
 OAUTH = {
@@ -78,3 +80,12 @@ def test_an_application_keeps_its_certificate_named_web(certs: Path) -> None:
     assert authority.ensure(certs, authority.list_required_names([1])) == []
     name = web.prepare_keys(certs.parent, certs)["certificate"]
     assert [authority.read_role(certs, each) for each in ("web", name)] == [Role.SERVICE, Role.WEB]
+
+
+def test_single_sign_on_gets_the_configured_credentials(tmp_path: Path) -> None:
+    """The client ID and the secret arrive unchanged, including the spaces around the secret."""
+    (tmp_path / "secret").write_text(" a b \n")
+    sso = {"client_id": "pages", "client_secret_file": tmp_path / "secret"}
+    values = WebSettings(**REQUIRED, **OAUTH, sso=sso)
+    client = _build_sso(values, build_login_options(values))
+    assert (client._client_id, client._client_secret) == ("pages", " a b ")

@@ -7,7 +7,7 @@ import subprocess
 import pytest
 
 from mailraft.cluster.errors import SettingsError
-from mailraft.cluster.setup import postfix_table
+from mailraft.cluster.setup import membership, postfix_table
 from mailraft.cluster.setup.description import Description
 from mailraft.cluster.setup.description_file import DescriptionChanges, DescriptionFile
 from simulated_host import POSTCONF
@@ -98,3 +98,12 @@ def test_the_local_postfix_parses_the_values(tmp_path):
     table = {"inet_interfaces": "192.0.2.1", "submissions/inet/biff": "no", "mesage": "1"}
     [note] = postfix_table.check_values(table, tmp_path)
     assert "no parameter mesage" in note
+
+
+def test_a_lower_node_count_confirms_a_removal(read):
+    """Setup refuses to replace a removed node, and accepts a description without that node."""
+    saved = membership.make_initial_map(read("nodes = 4"))
+    current = membership.make_initial_map(read("nodes = 3"))
+    with pytest.raises(SettingsError, match="was removed from the cluster"):
+        membership.check_removals(read("nodes = 4"), saved, current, [])
+    membership.check_removals(read("nodes = 3"), saved, current, [])

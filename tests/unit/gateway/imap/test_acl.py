@@ -35,3 +35,4 @@ async def test_nothing_is_shared_below_the_feature_level(users: SharingUsers) ->
     assert await users.alice.ok("GETACL Team") == [OWNER_ONLY]
     assert len(await users.bob.ok('LIST "" * RETURN (MYRIGHTS)')) == 2
     assert await users.bob(f"SELECT {TEAM}") == ["NO [NONEXISTENT] Mailbox does not exist"]
+    assert "[TRYCREATE]" in (await users.bob(f"APPEND {TEAM} {{1+}}\r\nx"))[-1]

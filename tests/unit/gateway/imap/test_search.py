@@ -146,6 +146,7 @@ async def test_saved_results(inbox: ImapTestClient) -> None:
         " MIN MAX": [2, 8],
         " MIN COUNT": [2, 4, 6, 8],
         " PARTIAL 2:3": [4, 6],
+        " PARTIAL 3:2": [4, 6],
     }
     for options, saved in expected.items():
         await inbox.ok(f"SEARCH RETURN (SAVE{options}) SEEN")

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from unittest import mock
+
 import pytest
 
 from mailraft.accounts.administration import domains
@@ -11,7 +13,9 @@ from mailraft.accounts.renaming.protocol import AccountRename
 from mailraft.accounts.scripts.store import AccountScripts
 from mailraft.client import Consistency, errors
 from mailraft.client.ids import request_ids
+from mailraft.gateway.delivery import forwarding
 from mailraft.gateway.outgoing.smtp import SmtpRelay
+from mailraft.gateway.queue.service import INLINE_MAX_BYTES
 from mailraft.v1 import address_delivery_pb2 as pb
 from mailraft.wire import limits, tokens
 from scripted_relay import run_relay, wait_until
@@ -119,7 +123,7 @@ async def test_external_targets_are_forwarded_once(site, admin):
 
 
 async def test_a_refused_forward_keeps_the_only_copy(site, admin):
-    """The account that forwards gets the message if the relay does not take it."""
+    """The account gets a message that the relay refuses, but no chunks if the queue is full."""
     await set_forwarding(
         AdminContext.for_operator(admin), BEN, ["b@remote.example"], keep_copy=False
     )
@@ -130,6 +134,10 @@ async def test_a_refused_forward_keeps_the_only_copy(site, admin):
     async with run_relay() as relay:
         relay.replies["RCPT"] = ["550 5.1.1 unknown"]
         gateway = await site.start_gateway(smtp_relay=SmtpRelay(relay.address))
+        with mock.patch.object(forwarding, "write_once", side_effect=errors.LimitReachedError()):
+            [deferred] = await admin.deliver_to_addresses(RAW + b"x" * INLINE_MAX_BYTES, BEN)
+        assert deferred.status_code == "4.3.1"
+        assert not [each.name async for each in admin.list_documents(BEN, "queue/")]
         await admin.deliver_to_addresses(RAW, BEN)
         await wait_until(is_stored)
         await site.stop_gateway(gateway)

@@ -8,6 +8,7 @@ from unittest import mock
 
 import pytest
 
+from mailraft.accounts.administration import aliases
 from mailraft.client import AsyncClient, Consistency, errors
 from mailraft.web.api import idempotency
 from web_site import PASSWORD
@@ -94,8 +95,16 @@ async def test_interrupted_changes_of_an_alias_can_be_retried(site, api, second,
     assert (await second.send("DELETE", f"/aliases/{name}", key)).status == 412
 
 
-async def test_only_one_conditional_change_succeeds(api, second, domain):
+async def test_only_one_conditional_change_succeeds(api, second, domain, monkeypatch):
     """Two servers that receive the same ETag cannot both replace an alias."""
+    etags_checked = asyncio.Barrier(2)
+    update_alias = aliases.update_alias
+
+    async def update_together(*arguments, **options):
+        await etags_checked.wait()
+        return await update_alias(*arguments, **options)
+
+    monkeypatch.setattr(aliases, "update_alias", update_together)
     path = f"/aliases/info@{domain}"
     created = await api.send("PUT", path, json={"targets": ["a@example.net"]})
     condition = {"If-Match": created.headers["ETag"]}
