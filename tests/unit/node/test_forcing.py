@@ -23,6 +23,7 @@ from mailraft.node.common.interfaces import (
 )
 from mailraft.node.consensus import forcing
 from mailraft.node.consensus.host import RaftHost
+from mailraft.node.peers.clocks import SILENCE_S_MAX
 from mailraft.v1 import error_pb2
 from mailraft.wire import errors
 from mailraft.wire.credentials import Insecure, open_channel
@@ -191,7 +192,9 @@ async def test_identifiers_of_lost_messages_are_never_reused(
         [before] = [each for each in await mail.list_mailboxes("alice") if each.name == "INBOX"]
         state = mail.session.state_of("alice")
     await stop_nodes(nodes, monkeypatch, 2, 3)
-    await nodes.start(1)
+    survivor = await nodes.start(1)
+    # A node that starts alone waits for a peer's clock, for as long as the deadline of a call.
+    survivor._clocks._start_s -= SILENCE_S_MAX
     await force(nodes, 1, await wait_until_leaderless(nodes, 1))
     await wait_until(lambda: nodes.leader == 1)
     async with nodes.client() as mail:
