@@ -63,6 +63,7 @@ class _IncomingSnapshot:
     generation: int
     sink: SnapshotSink
     received_bytes: int = 0
+    arrived_bytes: int = 0  # This also counts a pack that was refused.
     stream: object | None = None  # Identifies the only call that may add packs.
     idle_since_s: float = field(default_factory=time.monotonic)
 
@@ -121,6 +122,7 @@ class SnapshotReceiver:
         except CopySpaceError as error:
             if receiving is not None:
                 size_bytes = int(UNFINISHED_FACTOR * receiving.received_bytes)
+                size_bytes = max(size_bytes, receiving.arrived_bytes)
                 self._proven_sizes[offer.group] = size_bytes, time.monotonic() + PROVEN_SIZE_KEPT_S
                 self._drop(receiving)
             yield snapshot_pb2.InstallSnapshotResponse(
@@ -223,6 +225,7 @@ class SnapshotReceiver:
             match request.WhichOneof("frame"):
                 case "pack":
                     pack = pack_from_wire(request.pack)
+                    receiving.arrived_bytes = receiving.received_bytes + pack.size_bytes
                     self._admit(
                         receiving.offer,
                         step_bytes=pack.size_bytes,

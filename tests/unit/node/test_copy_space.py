@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from random import Random
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 from prometheus_client import CollectorRegistry
@@ -20,7 +21,7 @@ from mailraft.node.engine import keys
 from mailraft.node.engine.backend import DiskUsage
 from mailraft.node.engine.errors import NoSpaceError
 from mailraft.node.engine.store import NodeStore
-from mailraft.node.peers import snapshot_sender
+from mailraft.node.peers import snapshot_receiver, snapshot_sender
 from mailraft.node.peers.snapshot_receiver import SnapshotReceiver
 from mailraft.node.recovery.copy_import import import_copy
 from mailraft.node.repair import copy_reader
@@ -190,6 +191,23 @@ async def test_a_snapshot_of_unknown_size_is_abandoned_and_repeated(tmp_path, mo
         assert store._state(SHARD).metadata.reserved_generation == store.generation(SHARD) + 1
         set_free_space(store, 500)
         await nodes.settle()
+
+
+async def test_a_pack_that_does_not_fit_counts_against_the_next_offer(runtime, monkeypatch):
+    """A busy sender has large packs, so the stored ones can understate the size of a snapshot."""
+    set_free_space(runtime.store, 127)  # Copies stop at 125 MiB.
+    monkeypatch.setattr(snapshot_receiver, "require_caller_certificate", AsyncMock())
+    monkeypatch.setattr(snapshot_receiver, "check_addressing", Mock(return_value=""))
+    monkeypatch.setattr(snapshot_receiver, "pack_from_wire", lambda _: Mock(size_bytes=3 * MIB))
+    receiver = SnapshotReceiver(None, runtime)
+    offer = snapshot_pb2.SnapshotOffer(group=LEARNING, to_replica=LOCAL, index=9)
+
+    async def send():
+        yield snapshot_pb2.InstallSnapshotRequest(offer=offer)
+        yield snapshot_pb2.InstallSnapshotRequest(pack={})
+
+    assert [each.lacks_space async for each in receiver.serve(send(), None)] == [False, True]
+    assert [each.lacks_space async for each in receiver.serve(send(), None)] == [True]
 
 
 async def test_a_snapshot_needs_space_only_for_its_remaining_packs(runtime, monkeypatch):
