@@ -145,6 +145,19 @@ async def test_a_write_that_a_round_overtakes_is_rejected(site, kind):
     assert await list_senders(site.connect()) == [ANNA, holder]
 
 
+async def test_a_round_continues_after_a_page_that_is_full_of_pointers(site, monkeypatch):
+    """Such a page has few names, but it is not the last page of its shard."""
+    monkeypatch.setattr(service, "PAGE_POINTERS", 1)
+    store = site.connect()
+    # At least one shard stores two of these aliases.
+    aliases = [f"info{number}@example.org" for number in range(len(site.map.shards) + 1)]
+    for alias in aliases:
+        await store.set_alias(alias, [ANNA])
+    finalize(site)
+    await run_round(site)
+    assert await list_senders(store) == [ANNA, *aliases]
+
+
 async def test_a_forced_recovery_requires_another_round(site, store):
     """Lost pointers are not trusted."""
     await store.set_alias(INFO, [BEN])
@@ -177,6 +190,16 @@ async def test_addresses_follow_a_rename_but_not_a_reused_name(store):
     await store.delete_account(new)
     await store.create_account(new)
     assert await list_senders(store, new) == [new]
+
+
+@pytest.mark.parametrize("name", ["dora", "dora@example.org"])
+async def test_a_target_in_an_alias_domain_gives_a_sender_address(store, name):
+    """An account without a domain is also reached through the alias domains of local domains."""
+    records = {"old.example": DomainRecord("old.example", alias_of="example.org")}
+    table = DomainTable(AddressOverrides(("example.org",)), records=records)
+    await store.create_account(name)
+    await store.set_alias(INFO, ["dora@old.example"])
+    assert INFO in await list_senders(store, name, table)
 
 
 async def test_a_list_that_becomes_short_gets_pointers(store):

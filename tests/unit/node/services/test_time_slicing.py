@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import math
+from unittest import mock
 
 import pytest
 from tests.unit.node.services.test_node import (
@@ -72,6 +73,25 @@ async def test_a_read_starts_at_once_unless_its_account_has_others_waiting():
         start_read("busy", is_first=False), start_read("busy"), start_read("quiet")
     )
     assert started == [("quiet", True), ("busy", False), ("busy", True)]
+
+
+async def test_a_read_ignores_the_writes_while_it_waits_for_a_result():
+    """A query's first pause can be a wait for a thread or the search index, within its slice."""
+    rows = {b"key": b"old"}
+    live = mock.Mock(get=rows.get, pin=rows.copy)
+    view = time_slicing.PinnableView(live)
+
+    async def write():
+        rows[b"key"] = b"new"
+
+    def read():
+        yield write()
+        return view.get(b"key")
+
+    call = HandlerCall(FakeNode(), math.inf)
+    value = await time_slicing.ReadScheduler().run(read(), view, call)
+    assert value == b"old"
+    assert rows[b"key"] == b"new"
 
 
 @pytest.mark.parametrize("selector", ["ids", "uid_set"])

@@ -10,7 +10,7 @@ from collections import Counter, defaultdict
 import pytest
 
 from mailraft.wire import errors
-from mailraft.wire.fairness import fair_queue, usage
+from mailraft.wire.fairness import fair_queue, seat_limit, usage
 from mailraft.wire.fairness.fair_queue import FairQueue
 from virtual_time import pass_virtual_time, run_in_virtual_time
 
@@ -329,6 +329,16 @@ def test_calls_that_are_stuck_do_not_keep_the_seats(has_rival):
     server = simulate(start, 15)
     assert set(server.count(("one", ACCOUNTS[25]), 0, 14)) == {"ok"}
     assert max(server.list_durations(("one", ACCOUNTS[25]), 10)) < 0.1
+
+
+def test_probes_continue_while_calls_stay_stuck():
+    """The interval stops doubling, or a long outage of one shard would block the other shards."""
+    limit = seat_limit.SeatLimit(seats_min=1, now_s=0.0)
+    for running in range(20):
+        now_s = running * seat_limit.PROBE_MAX_S
+        assert limit.has_capacity(running, now_s)
+        limit.record_start(running, now_s)
+        assert not limit.has_capacity(running + 1, now_s)
 
 
 def test_every_way_to_leave_returns_the_seat():
