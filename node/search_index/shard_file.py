@@ -12,13 +12,11 @@ from pathlib import Path
 from typing import TypeVar
 
 from mailraft.common import file_status
-from mailraft.common.current_account import current_account
-from mailraft.common.switch_interval import switch_interval
 from mailraft.node.common.interfaces import GroupId
 from mailraft.node.search_index import database
 from mailraft.node.search_index.checksums import IndexDamagedError
 from mailraft.node.search_index.database import IndexReader, IndexWriter
-from mailraft.wire.fairness.slots import FairSlots
+from mailraft.wire.fairness.executor import FairExecutor
 
 log = logging.getLogger(__name__)
 
@@ -55,8 +53,7 @@ class IndexThreads:
 
     def __init__(self) -> None:
         self.writer = ThreadPoolExecutor(max_workers=1, thread_name_prefix="index-writer")
-        self.reader = ThreadPoolExecutor(max_workers=1, thread_name_prefix="index-reader")
-        self.reader_turns = FairSlots(1, 1)  # The thread itself would serve searches in order.
+        self.reader = FairExecutor(1, "index-reader")
 
     def close(self) -> None:
         # The writer comes first, because it closes the connections of the reader.
@@ -96,10 +93,9 @@ class ShardFile:
 
     async def read(self, function: Callable[[IndexReader], _Result]) -> _Result | None:
         """Call a function in a read transaction, or return None if the file is not open."""
-        async with self._threads.reader_turns.hold(current_account.get()):
-            if self._writer is None:
-                return None
-            return await asyncio.wrap_future(self._threads.reader.submit(self._read, function))
+        if self._writer is None:
+            return None
+        return await asyncio.wrap_future(self._threads.reader.submit(self._read, function))
 
     def open_existing(self) -> None:
         """Start to open the file, if it exists, so that searches can use it before any update.
@@ -123,7 +119,7 @@ class ShardFile:
             return None
         if self._reader is None:
             self._reader = IndexReader(self._path)
-        with switch_interval.shorten(), self._reader.transaction():
+        with self._reader.transaction():
             return function(self._reader)
 
     def _close_reader(self) -> None:

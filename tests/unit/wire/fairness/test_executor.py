@@ -1,9 +1,11 @@
 """Tests of the thread pool whose threads the accounts get in turn."""
 
 import asyncio
+import gc
 import os
 import sys
 import threading
+import weakref
 from functools import partial
 from unittest import mock
 
@@ -32,6 +34,55 @@ async def test_accounts_take_turns():
         await asyncio.gather(*(submit(executor, e, partial(order.append, e)) for e in accounts))
     assert sorted(order) == accounts
     assert order.index("quiet") <= 3
+
+
+async def test_a_thread_continues_while_the_event_loop_is_busy():
+    """It takes the waiting functions in turns, and an account that has just run goes last."""
+    started = threading.Event()
+    released = threading.Event()
+    finished = threading.Event()
+    order = []
+    with FairExecutor(1, "test") as executor:
+        results = [submit(executor, "a", lambda: started.set() or released.wait(TIMEOUT_S))]
+        assert started.wait(TIMEOUT_S)
+        results += [submit(executor, each, partial(order.append, each)) for each in "aaabbc"]
+        results.append(submit(executor, "a", finished.set))
+        released.set()
+        assert finished.wait(TIMEOUT_S)
+        await asyncio.gather(*results)
+    assert "".join(order) == "bcabaa"
+
+
+def test_finished_and_cancelled_work_is_freed_at_once():
+    """Its arguments can be large messages, so they must not wait for a garbage collection."""
+
+    class Message:
+        def fail(self):
+            raise ValueError
+
+    released = threading.Event()
+    messages = [Message(), Message()]
+    references = [weakref.ref(each) for each in messages]
+    gc.disable()
+    try:
+        with FairExecutor(1, "test") as executor:
+            executor.submit(released.wait, TIMEOUT_S)
+            executor.submit(messages.pop().fail)
+            executor.submit(messages.pop().fail).cancel()
+            is_cancelled_work_freed = references[0]() is None
+            released.set()
+        assert is_cancelled_work_freed
+        assert references[1]() is None
+    finally:
+        gc.enable()
+
+
+def test_work_fails_after_a_shutdown():
+    """Its caller would otherwise wait forever."""
+    executor = FairExecutor(1, "test")
+    executor.shutdown()
+    for _ in range(3):
+        assert isinstance(executor.submit(int).exception(TIMEOUT_S), RuntimeError)
 
 
 async def test_cancelled_work_keeps_its_thread_only_if_it_has_started():
