@@ -7,9 +7,10 @@ own mail, so it only makes the result incomplete.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterator, Sequence
 from contextlib import asynccontextmanager
 from functools import partial
+from itertools import islice
 from typing import Final
 
 from mailraft.accounts.addresses.directory import DirectoryEntry
@@ -33,6 +34,8 @@ from mailraft.wire.share_pointers import LISTED_OWNERS_MAX
 STEP_TIMEOUT_S = 3.0
 SHARES_MAX_BYTES: Final = 2 * 1024 * 1024
 ADDRESSES_MAX: Final = 500
+# Each alias needs a few reads. One after the other, those of many would exceed STEP_TIMEOUT_S.
+CONCURRENT_NAMES_MAX: Final = 32
 
 # This returns the addresses that the login back ends assign to the user of an account.
 BackendAddressLookup = Callable[[str], Awaitable[Sequence[str]]]
@@ -146,18 +149,34 @@ class ProfileReader:
 
     async def _add_addresses(self, owner_id: str) -> None:
         """Add the addresses of an account, and then those of the aliases that lead to it."""
-        await self._add_name(owner_id, owner_id)
+        await self._add_names(owner_id, [owner_id])
         async with self._tolerate_failure():
-            for address in await self._list_backend_addresses(owner_id):
-                await self._add_name(owner_id, address)
-        reached = [owner_id]
-        for name in reached:  # The list grows while nested aliases are found.
-            for holder in await find_holders(self._search_client, self._resolver, name):
-                if holder.name not in reached and await self._leads_to(holder, name):
-                    reached.append(holder.name)
-                    await self._add_name(owner_id, holder.name)
+            await self._add_names(owner_id, await self._list_backend_addresses(owner_id))
+        reached = {owner_id}
+        unsearched = [owner_id]  # An alias can be the target of further aliases.
+        while batch := unsearched[:CONCURRENT_NAMES_MAX]:
+            del unsearched[:CONCURRENT_NAMES_MAX]
+            aliases = await self._find_aliases(batch, reached)
+            reached.update(aliases)
+            unsearched += aliases
+            await self._add_names(owner_id, aliases)
             if len(reached) > ADDRESSES_MAX:
                 raise errors.LimitReachedError("the account has too many aliases")
+
+    async def _find_aliases(self, targets: Sequence[str], known: Collection[str]) -> list[str]:
+        """Return the aliases that lead to some names, except those that are known."""
+        holders: dict[str, list[DirectoryEntry]] = {}
+
+        async def find(target: str) -> None:
+            holders[target] = await find_holders(self._search_client, self._resolver, target)
+
+        await run_concurrently((partial(find, each) for each in targets), len(targets))
+        aliases: dict[str, None] = {}
+        for target in targets:
+            for holder in holders[target]:
+                if holder.name not in known and await self._leads_to(holder, target):
+                    aliases[holder.name] = None
+        return list(aliases)
 
     async def _leads_to(self, holder: DirectoryEntry, name: str) -> bool:
         if not target_pointers.has_pointers(holder.name, holder.targets):
@@ -171,18 +190,43 @@ class ProfileReader:
                     return True
         return False
 
-    async def _add_name(self, owner_id: str, name: str) -> None:
-        for address in self._list_addresses(name):
-            key = (owner_id, fold(address))
-            is_visible = (
-                address in self._scope or self._resolver.canonicalize(address) in self._scope
-            )
-            if key in self._listed or not is_visible or not await self._may_use(owner_id, address):
-                continue
+    async def _add_names(self, owner_id: str, owned_names: Sequence[str]) -> None:
+        addresses = (each for name in owned_names for each in self._list_addresses(name))
+        visible = filter(self._is_visible, addresses)
+        unlisted = (each for each in visible if (owner_id, fold(each)) not in self._listed)
+        while batch := list(islice(unlisted, CONCURRENT_NAMES_MAX)):
             if len(self._listed) >= ADDRESSES_MAX:
                 raise errors.LimitReachedError("the user has too many addresses")
-            self._listed.add(key)
-            self._user.sender_addresses.add(email=address, account_id=owner_id)
+            await self._add_usable(owner_id, batch)
+
+    async def _add_usable(self, owner_id: str, addresses: Sequence[str]) -> None:
+        """Add the addresses that the user may use, in their order."""
+        usable: set[str] = set()
+
+        async def check(address: str) -> None:
+            async with self._tolerate_failure():
+                if await self._may_use(owner_id, address):
+                    usable.add(address)
+
+        try:
+            await run_concurrently((partial(check, each) for each in addresses), len(addresses))
+        finally:  # An address that waits for a failed shard must not cost the others.
+            for address in addresses:
+                if address in usable:
+                    self._add_address(owner_id, address)
+
+    def _add_address(self, owner_id: str, address: str) -> None:
+        key = (owner_id, fold(address))
+        if key in self._listed:
+            return
+        if len(self._listed) >= ADDRESSES_MAX:
+            self._user.incomplete = True
+            return
+        self._listed.add(key)
+        self._user.sender_addresses.add(email=address, account_id=owner_id)
+
+    def _is_visible(self, address: str) -> bool:
+        return address in self._scope or self._resolver.canonicalize(address) in self._scope
 
     def _list_addresses(self, name: str) -> Iterator[str]:
         """Yield the addresses of a name in its own or the local domains, and in alias domains."""
