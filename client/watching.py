@@ -130,7 +130,7 @@ class FeedProgress(_StreamBackoff):
         self._is_open = True
         self._is_delay_reported = response.delayed
         self._failures = 0
-        # A caller that was written before 0.9.0 does not read this field.
+        # A caller that was written before 1.0.0 does not read this field.
         if self.request.filter.account_ids or self.request.filter.domains:
             for deletion in response.account_deletions:
                 log.warning(

@@ -183,7 +183,7 @@ TARGET_POINTERS = 8
 DIVERGENCE_POINTS = 8
 # This table maps each feature level to the release that introduced it.
 VERSIONS = MappingProxyType(
-    {1: "0.2.0", 2: "0.3.0", 3: "0.4.0", 4: "0.5.0", 5: "0.6.0", 6: "0.7.0", 7: "0.8.0", 8: "0.9.0"}
+    {1: "0.2.0", 2: "0.3.0", 3: "0.4.0", 4: "0.5.0", 5: "0.6.0", 6: "0.7.0", 7: "0.8.0", 8: "1.0.0"}
 )
 
 # A node sends its feature level under this key in the response to a Hello.

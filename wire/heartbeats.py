@@ -11,7 +11,7 @@ from mailraft.wire import feature_levels
 # A node looks at an idle stream once a second, so a heartbeat can be a second late.
 HEARTBEAT_S = 2.0
 SILENCE_MAX_S = 6.0
-# This interval applies to routers, to nodes before 0.9.0, and to the Watch calls of plain stubs.
+# This interval applies to routers, to nodes before 1.0.0, and to the Watch calls of plain stubs.
 SLOW_HEARTBEAT_S = 15.0
 
 

@@ -72,7 +72,7 @@ class IdentityCalls(ClientBase):
         )
         response: identity_pb2.ResolveUserResponse = self._send(request, deadline_s)
         if login_state is not None and not response.login_checked:
-            raise errors.UnimplementedError("a gateway before 0.9.0 cannot check a login")
+            raise errors.UnimplementedError("a gateway before 1.0.0 cannot check a login")
         self._session.observe(response.user.principal.account_id, response.user.state)
         return response.user
 

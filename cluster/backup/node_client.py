@@ -378,7 +378,7 @@ class BackupNodeClient:
     async def fetch_divergence_points(
         self, account_ids: Sequence[str]
     ) -> dict[str, Sequence[record_pb2.DivergencePointRecord]]:
-        """Return the divergence points of each account. A node before 0.9.0 has none."""
+        """Return the divergence points of each account. A node before 1.0.0 has none."""
         points: dict[str, Sequence[record_pb2.DivergencePointRecord]] = {}
         remaining = list(account_ids)
 

@@ -61,7 +61,7 @@ _SUBSCRIPTION_TABLE = """
         target INTEGER, folder TEXT, subscribed INTEGER, PRIMARY KEY (target, folder)
     )
 """
-# These tables are new in version 0.9.0. `source` holds the location from which each target was last
+# These tables are new in version 1.0.0. `source` holds the location from which each target was last
 # imported, which is NULL while the target is provisional. `local_change` holds the changes in the
 # account that a run has decided to revert, until a run has reported them. `borrowed` holds the
 # messages that were found by their content, and that another source may have brought.

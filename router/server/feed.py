@@ -24,7 +24,7 @@ from mailraft.wire.server import access
 START_TIMEOUT_S = 10.0
 # An election is shorter than this, and is not reported as a delay.
 DELAYED_AFTER_S = 3.0
-# This suits nodes before 0.9.0. From feature level 8 on, the dispatcher has a shorter limit.
+# This suits nodes before 1.0.0. From feature level 8 on, the dispatcher has a shorter limit.
 SILENCE_TIMEOUT_S = 10.0
 CHECK_INTERVAL_S = 0.5
 REOPEN_PAUSE_S = 0.2

@@ -496,7 +496,7 @@ class _AccountWatchStream:
         if stale and is_isolated:
             self._is_isolated = True
             return
-        # Clients before 0.9.0 renew all their subscriptions when one ends. Without a minimum
+        # Clients before 1.0.0 renew all their subscriptions when one ends. Without a minimum
         # lifetime, one shard without a majority would deprive them of the events of all others.
         cutoff_s = self._node.now_s() - staleness.UNCONFIRMED_MAX_S
         for account_id, subscription in list(self._subscriptions.items()):

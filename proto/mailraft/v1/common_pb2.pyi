@@ -490,7 +490,7 @@ class WriteOptions(_message.Message):
     @_builtins.property
     def session(self) -> Global___UserSession:
         """The session in which a user has asked for this change. The deletion log accepts it as a fact
-        only from a gateway or a web process. It grants and restricts nothing, and servers before 0.9.0
+        only from a gateway or a web process. It grants and restricts nothing, and servers before 1.0.0
         ignore it.
         """
 

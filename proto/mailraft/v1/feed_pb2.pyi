@@ -139,7 +139,7 @@ class WatchFeedResponse(_message.Message):
     def account_deletions(self) -> _containers.RepeatedCompositeFieldContainer[Global___FeedEvent]:
         """The deletions of matching accounts that the rest of the filter excludes from `events`. A rename
         deletes the old account, and the events of messages do not follow it to the new name. Servers
-        before 0.9.0 leave this field empty.
+        before 1.0.0 leave this field empty.
         """
 
     def __init__(

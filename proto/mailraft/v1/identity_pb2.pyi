@@ -195,7 +195,7 @@ class LogInRequest(_message.Message):
     """
     omit_profile: _builtins.bool
     """If true, the user has no groups, shares or sender addresses, which saves most of the work. Its
-    principal then lacks the rights of the user's groups. A gateway before 0.9.0 ignores this field.
+    principal then lacks the rights of the user's groups. A gateway before 1.0.0 ignores this field.
     """
     def __init__(
         self,
@@ -231,7 +231,7 @@ class LogInResponse(_message.Message):
     """The account of the master user who has logged in as this user, or else empty."""
     login_state: _builtins.str
     """An opaque description of this login for ResolveUser. It contains no secret. Keep it where the
-    user cannot change it. It is empty if the gateway is older than 0.9.0.
+    user cannot change it. It is empty if the gateway is older than 1.0.0.
     """
     external_password: _builtins.bool
     """True if LDAP or the hook has verified the password. Only another LogIn can then detect that the
@@ -296,7 +296,7 @@ class ResolveUserResponse(_message.Message):
     USER_FIELD_NUMBER: _builtins.int
     LOGIN_CHECKED_FIELD_NUMBER: _builtins.int
     login_checked: _builtins.bool
-    """True if `login_state` was checked. A gateway that is older than 0.9.0 ignores that field."""
+    """True if `login_state` was checked. A gateway that is older than 1.0.0 ignores that field."""
     @_builtins.property
     def user(self) -> Global___User:
         """When you refresh a session without `login_state`, end it if principal.incarnation has changed."""

@@ -276,7 +276,7 @@ class ThreadSummary(_message.Message):
     has_attachment: _builtins.bool
     draft_messages: _builtins.int
     """The number of messages with $draft, and whether `preview` belongs to one of them. Nodes before
-    0.9.0 set neither.
+    1.0.0 set neither.
     """
     newest_is_draft: _builtins.bool
     @_builtins.property

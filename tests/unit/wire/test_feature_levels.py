@@ -369,7 +369,7 @@ async def test_a_node_below_the_level_gets_no_stream(tmp_path: Path) -> None:
         with pytest.raises(grpc.aio.AioRpcError) as rejection:
             await _exchange(address, hello)
         assert rejection.value.code() == grpc.StatusCode.FAILED_PRECONDITION
-        assert "node 2 supports only 1: it needs 0.9.0" in (rejection.value.details() or "")
+        assert "node 2 supports only 1: it needs 1.0.0" in (rejection.value.details() or "")
     finally:
         await nodes.stop(1)
 

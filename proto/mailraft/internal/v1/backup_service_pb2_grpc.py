@@ -124,7 +124,7 @@ class BackupServiceServicer:
 
     def ReadDivergencePoints(self, request, context):
         """Returns what forced recoveries have recorded about some accounts, including deleted ones.
-        Errors: the same as for ReadShard, and STALE_ROUTE. Nodes before 0.9.0 return UNIMPLEMENTED.
+        Errors: the same as for ReadShard, and STALE_ROUTE. Nodes before 1.0.0 return UNIMPLEMENTED.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

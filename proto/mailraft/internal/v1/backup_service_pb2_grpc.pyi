@@ -54,7 +54,7 @@ class BackupServiceStub:
     """
     ReadDivergencePoints: _grpc.UnaryUnaryMultiCallable[_backup_service_pb2.ReadDivergencePointsRequest, _backup_service_pb2.ReadDivergencePointsResponse]
     """Returns what forced recoveries have recorded about some accounts, including deleted ones.
-    Errors: the same as for ReadShard, and STALE_ROUTE. Nodes before 0.9.0 return UNIMPLEMENTED.
+    Errors: the same as for ReadShard, and STALE_ROUTE. Nodes before 1.0.0 return UNIMPLEMENTED.
     """
     RepairBodies: _grpc.UnaryUnaryMultiCallable[_backup_service_pb2.RepairBodiesRequest, _backup_service_pb2.RepairBodiesResponse]
     """Checks this node's copies of the bodies of some messages, and replaces lost ones with the given
@@ -110,7 +110,7 @@ class BackupServiceAsyncStub(BackupServiceStub):
     """
     ReadDivergencePoints: _aio.UnaryUnaryMultiCallable[_backup_service_pb2.ReadDivergencePointsRequest, _backup_service_pb2.ReadDivergencePointsResponse]  # type: ignore[assignment]
     """Returns what forced recoveries have recorded about some accounts, including deleted ones.
-    Errors: the same as for ReadShard, and STALE_ROUTE. Nodes before 0.9.0 return UNIMPLEMENTED.
+    Errors: the same as for ReadShard, and STALE_ROUTE. Nodes before 1.0.0 return UNIMPLEMENTED.
     """
     RepairBodies: _aio.UnaryUnaryMultiCallable[_backup_service_pb2.RepairBodiesRequest, _backup_service_pb2.RepairBodiesResponse]  # type: ignore[assignment]
     """Checks this node's copies of the bodies of some messages, and replaces lost ones with the given
@@ -187,7 +187,7 @@ class BackupServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_backup_service_pb2.ReadDivergencePointsResponse, _abc.Awaitable[_backup_service_pb2.ReadDivergencePointsResponse]]:
         """Returns what forced recoveries have recorded about some accounts, including deleted ones.
-        Errors: the same as for ReadShard, and STALE_ROUTE. Nodes before 0.9.0 return UNIMPLEMENTED.
+        Errors: the same as for ReadShard, and STALE_ROUTE. Nodes before 1.0.0 return UNIMPLEMENTED.
         """
 
     @_abc_1.abstractmethod

@@ -172,7 +172,7 @@ class ReportResponse(_message.Message):
     replicas_version: _builtins.int
     """Changes whenever `replicas` does. 0 before release 0.8.0."""
     monotonic_ms: _builtins.int
-    """The node's monotonic clock. 0 before release 0.9.0."""
+    """The node's monotonic clock. 0 before release 1.0.0."""
     @_builtins.property
     def replicas(self) -> _containers.RepeatedCompositeFieldContainer[Global___ReplicaReport]:
         """Empty if `replicas_version` is not 0 and equals the request's `known_replicas_version`."""

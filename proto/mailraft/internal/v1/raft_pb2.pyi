@@ -750,7 +750,7 @@ class Heartbeat(_message.Message):
     if the sender does not know it.
     """
     map_epoch: _builtins.int
-    """The epoch of the sender's cluster map. Releases before 0.9.0 send 0."""
+    """The epoch of the sender's cluster map. Releases before 1.0.0 send 0."""
     @_builtins.property
     def led(self) -> _containers.RepeatedCompositeFieldContainer[Global___LedGroup]:
         """The entire set if `complete` is true, and otherwise empty."""

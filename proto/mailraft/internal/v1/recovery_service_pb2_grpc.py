@@ -99,7 +99,7 @@ class RecoveryServiceServicer:
     def ListCopiedMail(self, request, context):
         """Streams the accounts and the messages that one shard has in a kept copy, after all entries of
         its log. Errors: DATA_LOSS if any part of that shard's state or log cannot be read. Nodes before
-        0.9.0 return UNIMPLEMENTED.
+        1.0.0 return UNIMPLEMENTED.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -56,7 +56,7 @@ class RecoveryServiceStub:
     ListCopiedMail: _grpc.UnaryStreamMultiCallable[_recovery_service_pb2.ListCopiedMailRequest, _recovery_service_pb2.ListCopiedMailResponse]
     """Streams the accounts and the messages that one shard has in a kept copy, after all entries of
     its log. Errors: DATA_LOSS if any part of that shard's state or log cannot be read. Nodes before
-    0.9.0 return UNIMPLEMENTED.
+    1.0.0 return UNIMPLEMENTED.
     """
     DropCopies: _grpc.UnaryUnaryMultiCallable[_recovery_service_pb2.DropCopiesRequest, _recovery_service_pb2.DropCopiesResponse]
     """Removes copies that were kept when a quorum was forced. Repeating the call has no effect."""
@@ -87,7 +87,7 @@ class RecoveryServiceAsyncStub(RecoveryServiceStub):
     ListCopiedMail: _aio.UnaryStreamMultiCallable[_recovery_service_pb2.ListCopiedMailRequest, _recovery_service_pb2.ListCopiedMailResponse]  # type: ignore[assignment]
     """Streams the accounts and the messages that one shard has in a kept copy, after all entries of
     its log. Errors: DATA_LOSS if any part of that shard's state or log cannot be read. Nodes before
-    0.9.0 return UNIMPLEMENTED.
+    1.0.0 return UNIMPLEMENTED.
     """
     DropCopies: _aio.UnaryUnaryMultiCallable[_recovery_service_pb2.DropCopiesRequest, _recovery_service_pb2.DropCopiesResponse]  # type: ignore[assignment]
     """Removes copies that were kept when a quorum was forced. Repeating the call has no effect."""
@@ -139,7 +139,7 @@ class RecoveryServiceServicer(metaclass=_abc_1.ABCMeta):
     ) -> _typing.Union[_abc.Iterator[_recovery_service_pb2.ListCopiedMailResponse], _abc.AsyncIterator[_recovery_service_pb2.ListCopiedMailResponse]]:
         """Streams the accounts and the messages that one shard has in a kept copy, after all entries of
         its log. Errors: DATA_LOSS if any part of that shard's state or log cannot be read. Nodes before
-        0.9.0 return UNIMPLEMENTED.
+        1.0.0 return UNIMPLEMENTED.
         """
 
     @_abc_1.abstractmethod

@@ -88,7 +88,7 @@ def test_finishing_an_upgrade(fake: FakeCluster) -> None:
     """`upgrade status` names the next step, and finalize succeeds only once all nodes are
     upgraded.
     """
-    before = "feature_level=7 versions: 0.9.0 on 2, 0.8.0 on 1; next: upgrade n3 to 0.9.0 or newer"
+    before = "feature_level=7 versions: 1.0.0 on 2, 0.8.0 on 1; next: upgrade n3 to 1.0.0 or newer"
     assert first_line("upgrade", "status") == before
     result = run("upgrade", "finalize", "--yes")
     assert result.exit_code == ExitCode.FAILED
@@ -148,4 +148,4 @@ def test_a_downgrade_is_possible_until_finalize(fake: FakeCluster) -> None:
     result = run("downgrade", "validate", "-o", "json")
     assert result.exit_code == ExitCode.FAILED
     [reason] = json.loads(result.stdout)["reasons"]
-    assert "no version before 0.9.0 supports it" in reason
+    assert "no version before 1.0.0 supports it" in reason
