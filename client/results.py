@@ -76,10 +76,8 @@ class RecipientReceipt:
 
     @property
     def level_met(self) -> bool:
-        """False if the delivery is committed but fewer replicas confirmed it than `ack`
-        requested.
-        """
-        return is_level_met(self.served)
+        """False if the delivery has failed, or fewer replicas confirmed it than `ack` requested."""
+        return self.error is None and is_level_met(self.served)
 
 
 @dataclass(frozen=True, slots=True)

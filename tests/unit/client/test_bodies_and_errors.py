@@ -108,6 +108,7 @@ async def test_each_recipient_has_its_own_outcome(mail: AsyncClient) -> None:
     receipt = await mail.deliver(MESSAGE, to=["alice", "nobody"], keywords=["$todo"])
     assert receipt.recipients[0].message_id
     assert isinstance(receipt.failed["nobody"], errors.AccountNotFoundError)
+    assert [each.level_met for each in receipt.recipients] == [True, False]
     with pytest.raises(errors.AccountNotFoundError):
         receipt.raise_for_failures()
     with pytest.raises(errors.AccountNotFoundError):
