@@ -15,10 +15,11 @@ from mailraft.accounts.scripts import store as scripts
 from mailraft.accounts.scripts import validation
 from mailraft.accounts.scripts.error_log import ERRORS_DOCUMENT, ScriptFailure, append_failure
 from mailraft.client import AsyncClient, PutDocument, errors
+from mailraft.common.current_account import current_account
 from mailraft.gateway.auth.logins import LoginManager
 from mailraft.gateway.managesieve.server import ManageSieveServer
 from mailraft.gateway.managesieve.settings import ManageSieveOptions
-from mailraft.wire.fairness.slots import FairSlots
+from mailraft.wire.fairness.executor import FairExecutor
 from managesieve_client import PASSWORD_HASH, connect
 
 SCRIPT = 'require "fileinto";\r\nfileinto "Grüße";\r\n'.encode()
@@ -146,14 +147,14 @@ async def test_compilation_blocks_no_other_session(start_server, monkeypatch):
 async def test_scripts_are_compiled_in_the_turn_of_their_account(sieve, monkeypatch):
     """The many scripts of one account therefore do not delay those of another."""
     owners = []
-    try_acquire = FairSlots.try_acquire
+    submit = FairExecutor.submit
 
-    def record(slots, owner):
-        if slots in validation._SMALL_SCRIPT_THREAD._slots.values():
-            owners.append(owner)
-        return try_acquire(slots, owner)
+    def record(executor, *arguments):
+        if executor is validation._SMALL_SCRIPT_THREAD:
+            owners.append(current_account.get())
+        return submit(executor, *arguments)
 
-    monkeypatch.setattr(FairSlots, "try_acquire", record)
+    monkeypatch.setattr(FairExecutor, "submit", record)
     await sieve.ok("CHECKSCRIPT", b"keep;")
     assert owners == ["alice"]
 
