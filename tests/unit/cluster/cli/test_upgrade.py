@@ -13,7 +13,7 @@ from mailraft.cluster.control.overview import build_overview
 from mailraft.cluster.control.upgrades import choose_level
 from mailraft.cluster.errors import ExitCode
 from mailraft.v1 import admin_pb2
-from mailraft.wire import errors
+from mailraft.wire import errors, feature_levels
 from observed_cluster import make_observation, with_silent_node
 
 SERVER = ("--server", "127.0.0.1:1", "--insecure")
@@ -30,7 +30,7 @@ class FakeCluster:
 
     def set_levels(self, *levels: int) -> None:
         for number, level in enumerate(levels, 1):
-            version = f"0.{level + 1}.0"
+            version = feature_levels.get_first_release(level)
             self.observation.reports[number].feature_level = level
             self.observation.reports[number].version = version
             self.observation.map.nodes[number - 1].version = version
