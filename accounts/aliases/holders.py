@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Sequence
 from typing import Final
 
@@ -18,12 +19,13 @@ OBSOLETE_POINTERS_MAX: Final = 32
 
 
 async def find_holders(
-    client: AsyncClient, resolver: AddressResolver, name: str
+    client: AsyncClient, resolver: AddressResolver, name: str, search_slots: asyncio.Semaphore
 ) -> list[DirectoryEntry]:
     """Return the entries that may have a name as a target, in name order.
 
     The result can lack catch-alls and distribution lists, which have no target pointers. All shards
-    are searched while the pointers are incomplete, as during an upgrade. Raises MailraftError.
+    are searched while the pointers are incomplete, as during an upgrade. Such a search takes one of
+    `search_slots`. Raises MailraftError.
     """
     delimiter = resolver.delimiter
     user = delimiter.fold_user(name)
@@ -33,7 +35,8 @@ async def find_holders(
         holders = await _read_current(client, resolver, names, user)
         if holders is not None:
             return holders
-    return await search.find_holders(client, user, ["", *domains] if domains else [])
+    async with search_slots:
+        return await search.find_holders(client, user, ["", *domains] if domains else [])
 
 
 async def _read_current(

@@ -36,6 +36,8 @@ SHARES_MAX_BYTES: Final = 2 * 1024 * 1024
 ADDRESSES_MAX: Final = 500
 # Each alias needs a few reads. One after the other, those of many would exceed STEP_TIMEOUT_S.
 CONCURRENT_NAMES_MAX: Final = 32
+# Each search calls every shard, so those for many aliases would fill a node's limit of calls.
+CONCURRENT_SEARCHES_MAX: Final = 4
 
 # This returns the addresses that the login back ends assign to the user of an account.
 BackendAddressLookup = Callable[[str], Awaitable[Sequence[str]]]
@@ -54,6 +56,7 @@ class ProfileReader:
     ) -> None:
         self._client = client
         self._search_client = search_client
+        self._search_slots = asyncio.Semaphore(CONCURRENT_SEARCHES_MAX)
         self._resolver = resolver
         self._directory = resolver.create_directory()
         self._list_backend_addresses = list_backend_addresses
@@ -168,12 +171,15 @@ class ProfileReader:
         holders: dict[str, list[DirectoryEntry]] = {}
 
         async def find(target: str) -> None:
-            holders[target] = await find_holders(self._search_client, self._resolver, target)
+            async with self._tolerate_failure():
+                holders[target] = await find_holders(
+                    self._search_client, self._resolver, target, self._search_slots
+                )
 
         await run_concurrently((partial(find, each) for each in targets), len(targets))
         aliases: dict[str, None] = {}
         for target in targets:
-            for holder in holders[target]:
+            for holder in holders.get(target, ()):
                 if holder.name not in known and await self._leads_to(holder, target):
                     aliases[holder.name] = None
         return list(aliases)

@@ -5,6 +5,7 @@ from unittest import mock
 
 import pytest
 
+from mailraft.accounts import search
 from mailraft.accounts.addresses.resolver import AddressResolver
 from mailraft.accounts.logins import profile
 from mailraft.client import errors
@@ -77,6 +78,37 @@ async def test_an_unavailable_address_does_not_cost_the_others(store):
     resolver = AddressResolver(store, ())
     resolver.find_senders = intercept(resolver.find_senders, fail)
     assert await read_profile(store, resolver) == ([ANNA, *ALIASES[1:], NESTED], True)
+
+
+async def test_a_failed_lookup_does_not_cost_the_other_nested_aliases(store, monkeypatch):
+    """The nested alias has its targets in the same batch as the alias that fails."""
+
+    async def fail(name):
+        if name == ALIASES[0]:
+            raise errors.UnavailableError("the shard has no leader")
+
+    monkeypatch.setattr(profile, "find_holders", intercept(profile.find_holders, fail))
+    assert await read_profile(store) == ([ANNA, *ALIASES, NESTED], True)
+
+
+async def test_few_searches_of_all_shards_run_at_once(store, monkeypatch):
+    """Without target pointers, as during an upgrade, one login could otherwise fill the nodes."""
+    running = set()
+    counts = []
+    find_holders = search.find_holders
+
+    async def count_searches(client, user, domains):
+        running.add(user)
+        counts.append(len(running))
+        holders = await find_holders(client, user, domains)
+        running.remove(user)
+        return holders
+
+    resolver = AddressResolver(store, ())
+    resolver.pointers.list_holders = mock.AsyncMock(return_value=None)
+    monkeypatch.setattr(search, "find_holders", count_searches)
+    assert await read_profile(store, resolver) == ([ANNA, *ALIASES, NESTED], False)
+    assert max(counts) == profile.CONCURRENT_SEARCHES_MAX < len(ALIASES)
 
 
 async def test_a_timeout_keeps_the_addresses_that_were_checked(store):
