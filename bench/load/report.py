@@ -70,6 +70,8 @@ class LoadBenchmarkReport:
             "highest of their p99, and the highest resident memory of each process.",
             "",
             *self._format_history(),
+            "",
+            *self._format_tenths(),
         ]
 
     def _describe_end(self) -> str:
@@ -125,7 +127,7 @@ class LoadBenchmarkReport:
 
     def _format_history(self) -> list[str]:
         history = self.result["history"]
-        names = sorted({name for each in self.samples for name in each.memory_mib})
+        names = self._list_processes()
         size = math.ceil(len(history) / HISTORY_ROWS_MAX)
         rows = [
             self._format_period(history[first : first + size], names)
@@ -146,13 +148,44 @@ class LoadBenchmarkReport:
             f"{statistics.median(each['p50_ms'] for each in intervals):,.0f}",
             f"{max(each['p99_ms'] for each in intervals):,.0f}",
         ]
-        for name in names:
-            sizes = [each.memory_mib[name] for each in samples if name in each.memory_mib]
-            cells.append(f"{max(sizes):,.0f}" if sizes else "-")
+        sizes = [each.memory_mib for each in samples]
+        return [*cells, *(_format_peak(sizes, name) for name in names)]
+
+    def _format_tenths(self) -> list[str]:
+        """Compare the start of the load with its end, which reveals a slowdown or a leak."""
+        start_time_s = self.result["start_time_s"]
+        tenth_s = (self._end_time_s - start_time_s) / 10
+        first = self._describe_period(start_time_s, start_time_s + tenth_s)
+        last = self._describe_period(self._end_time_s - tenth_s, self._end_time_s)
+        rows = [[name, first[name], last[name]] for name in first]
+        return figures.table(["part of the duration", "first tenth", "last tenth"], rows)
+
+    def _describe_period(self, start_time_s: float, end_time_s: float) -> dict[str, str]:
+        history = self.result["history"]
+        intervals = [each for each in history if start_time_s < each["time_s"] <= end_time_s]
+        requests = sum(each["requests"] for each in intervals)
+        duration_s = sum(each["interval_s"] for each in intervals)
+        cells = {"requests per second": f"{requests / duration_s:,.0f}" if duration_s else "-"}
+        samples = self._select_samples(start_time_s, end_time_s)
+        resources: dict[str, Sequence[Mapping[str, float]]] = {
+            "highest memory, MiB": [each.memory_mib for each in samples],
+            "most open files": [each.open_files for each in samples],
+        }
+        for resource, readings in resources.items():
+            for name in self._list_processes():
+                cells[f"{name}, {resource}"] = _format_peak(readings, name)
         return cells
+
+    def _list_processes(self) -> list[str]:
+        return sorted({name for each in self.samples for name in each.memory_mib})
 
     def _select_samples(self, start_time_s: float, end_time_s: float) -> list[ResourceSample]:
         return [each for each in self.samples if start_time_s < each.time_s <= end_time_s]
 
     def _format_minute(self, time_s: float) -> str:
         return f"{(time_s - self.result['start_time_s']) / 60:.2f}"
+
+
+def _format_peak(readings: Sequence[Mapping[str, float]], process: str) -> str:
+    values = [each[process] for each in readings if process in each]
+    return f"{max(values):,.0f}" if values else "-"

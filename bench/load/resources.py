@@ -1,4 +1,4 @@
-"""Samples the memory and the CPU time of each process, and prints the progress of a load test."""
+"""Samples the resources of each process, and prints the progress of a load test."""
 
 from __future__ import annotations
 
@@ -21,12 +21,13 @@ SAMPLES_PER_PROGRESS_LINE = 10
 
 
 class ResourceSample(NamedTuple):
-    """The resident memory of each process, and its CPU time since the previous sample."""
+    """Each process's resident memory, CPU time since the previous sample, and open files."""
 
     time_s: float
     requests: int
     memory_mib: dict[str, float]
     cpu_s: dict[str, float]
+    open_files: dict[str, int]
 
 
 class ResourceMonitor:
@@ -55,16 +56,22 @@ class ResourceMonitor:
             roots[GENERATOR] = self._command.process.pid
         memory_mib: defaultdict[str, float] = defaultdict(float)
         cpu_s: defaultdict[str, float] = defaultdict(float)
+        open_files: defaultdict[str, int] = defaultdict(int)
         for name, root in roots.items():
             for pid in harness.list_descendants([root]):
-                with suppress(psutil.NoSuchProcess):
+                # Only root can list the open files of a process that is exiting.
+                with suppress(psutil.NoSuchProcess, psutil.AccessDenied):
                     memory_mib[name] += harness.memory_mib(pid)
-                    times = psutil.Process(pid).cpu_times()
+                    process = psutil.Process(pid)
+                    times = process.cpu_times()
                     total_s = times.user + times.system
                     cpu_s[name] += total_s - self._cpu_s_by_pid.get(pid, 0.0)
                     self._cpu_s_by_pid[pid] = total_s
+                    open_files[name] += process.num_fds()
         requests = self._command.count_requests()
-        return ResourceSample(time.time(), requests, dict(memory_mib), dict(cpu_s))
+        return ResourceSample(
+            time.time(), requests, dict(memory_mib), dict(cpu_s), dict(open_files)
+        )
 
 
 def _print_progress(earlier: ResourceSample, sample: ResourceSample) -> None:

@@ -43,9 +43,10 @@ def build_report(
 ) -> LoadBenchmarkReport:
     """Return the report of 2,400 requests, during which a node is added."""
     samples = [
-        ResourceSample(1, 10, {GENERATOR: 80}, {GENERATOR: 1}),
-        ResourceSample(240, 2400, {GENERATOR: 90, "n4": 200}, {"n4": 3}),
-        ResourceSample(250, 2400, {GENERATOR: 999}, {GENERATOR: 50}),
+        ResourceSample(1, 10, {GENERATOR: 80}, {GENERATOR: 1}, {GENERATOR: 7}),
+        ResourceSample(120, 1200, {GENERATOR: 500}, {}, {GENERATOR: 500}),
+        ResourceSample(240, 2400, {GENERATOR: 90, "n4": 200}, {"n4": 3}, {GENERATOR: 8, "n4": 40}),
+        ResourceSample(250, 2400, {GENERATOR: 999}, {GENERATOR: 50}, {GENERATOR: 999}),
     ]
     event = ClusterEvent("node added", 60, event_end_s, 600, "done")
     return LoadBenchmarkReport(
@@ -59,7 +60,22 @@ def test_load_report_keeps_peaks_and_omits_the_final_check() -> None:
     assert "| the generator's share of CPU time | 25% |" in lines
     assert "| node added | 600 | 1.00 | 30 | yes | done |" in lines
     assert "| 0.03 | 10 | 455 | 900 | 80 | - |" in lines
-    assert lines[-1] == "| 4.00 | 10 | 10 | 10 | 90 | 200 |"
+    history_end = lines.index("| 4.00 | 10 | 10 | 10 | 90 | 200 |")
+    assert lines[history_end + 1] == ""
+
+
+def test_load_report_compares_the_first_tenth_with_the_last() -> None:
+    """Neither the middle of the run nor the final check counts."""
+    report = build_report()
+    for interval in report.result["history"][24:]:
+        interval["requests"] = 4 if interval["time_s"] > 216 else 1_000
+    assert report.format_lines()[-5:] == [
+        "| requests per second | 10 | 4 |",
+        "| generator, highest memory, MiB | 80 | 90 |",
+        "| n4, highest memory, MiB | - | 200 |",
+        "| generator, most open files | 7 | 8 |",
+        "| n4, most open files | - | 40 |",
+    ]
 
 
 def test_load_verdict() -> None:
