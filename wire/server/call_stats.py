@@ -142,6 +142,10 @@ def to_error(error: BaseException, method: str) -> errors.MailraftError:
         return errors.UnimplementedError(f"this server does not implement {method}")
     incident = secrets.token_hex(8)
     stack = "".join(traceback.format_tb(error.__traceback__))
+    # The traceback of a task group ends before the code that has failed.
+    while isinstance(error, BaseExceptionGroup):
+        error = error.exceptions[0]
+        stack += "".join(traceback.format_tb(error.__traceback__))
     log.error("incident %s: %s failed with %s\n%s", incident, method, type(error).__name__, stack)
     return errors.InternalError(
         f"internal server error; see incident {incident} in the server's log",

@@ -1,3 +1,4 @@
+import asyncio
 import hashlib
 import logging
 
@@ -33,6 +34,7 @@ from mailraft.v1 import (
     message_service_pb2,
 )
 from mailraft.wire import bodies, errors, limits, tokens
+from mailraft.wire.server.call_stats import to_error
 
 
 def zstd(raw: bytes, size_bytes: int | None = None, sha256: bytes = b"") -> delivery_pb2.Content:
@@ -479,6 +481,21 @@ async def test_a_bug_in_one_shard_fails_only_its_recipients(monkeypatch) -> None
         [[delivered, failed]] = await calls.deliver(delivery(MAIL, ALICE, BOB))
         assert delivered.code == 0
         assert "incident" in failed.message
+
+
+async def test_an_incident_names_the_task_that_has_failed(caplog: pytest.LogCaptureFixture) -> None:
+    """The log has the exception within nested task groups, but still not its text."""
+
+    async def broken() -> None:
+        raise KeyError(MAIL)
+
+    with pytest.raises(ExceptionGroup) as raised:
+        async with asyncio.TaskGroup(), asyncio.TaskGroup() as tasks:
+            tasks.create_task(broken())
+    to_error(raised.value, "Execute")
+    assert "Execute failed with KeyError" in caplog.text
+    assert "in broken" in caplog.text
+    assert "hello" not in caplog.text
 
 
 async def test_a_bug_is_reported_with_an_incident_id(
