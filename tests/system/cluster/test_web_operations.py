@@ -13,7 +13,7 @@ from typing import Any
 
 import aiohttp
 import pytest
-from tests.system.faults.clocks import faketime_library
+from tests.system.faults.clocks import faketime_library, prepare_faketime
 
 import waiting
 from commands import COMMAND
@@ -134,9 +134,8 @@ def test_expiry(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         invoke("backup create --store backup")
         assert count("Trash") == 2
 
-    monkeypatch.setenv("LD_PRELOAD", str(faketime_library()))
-    monkeypatch.setenv("FAKETIME_DONT_FAKE_MONOTONIC", "1")
-    monkeypatch.setenv("FAKETIME_FORCE_MONOTONIC_FIX", "0")
+    for variable, value in prepare_faketime(tmp_path).items():
+        monkeypatch.setenv(variable, value)
     # A gap of more than an hour between two writes to a shard would not count towards the age.
     monkeypatch.setenv("FAKETIME", "+40m")
     with run_up(tmp_path, 1) as up:

@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from pathlib import Path
 
+from tests.system.faults.preloaded import compile_library
+
 from mailraft.cluster.local.child import ChildProcess
 
 # A process sees a clock jump after at most this many seconds.
@@ -16,6 +18,17 @@ def faketime_library() -> Path | None:
     return next(iter(sorted(Path("/usr/lib").glob("**/faketime/libfaketimeMT.so.1"))), None)
 
 
+def prepare_faketime(directory: Path) -> dict[str, str]:
+    """Return the environment with which libfaketime changes only the wall clock of a process."""
+    sleep_library = compile_library(Path(__file__).with_name("monotonic_sleep.c"), directory)
+    return {
+        "LD_PRELOAD": f"{sleep_library} {faketime_library()}",
+        "FAKETIME_DONT_FAKE_MONOTONIC": "1",
+        # This workaround is meant for old C libraries, and it makes timed waits spin.
+        "FAKETIME_FORCE_MONOTONIC_FIX": "0",
+    }
+
+
 class JumpingChild(ChildProcess):
     """A child process whose wall clock can be shifted with `jump`."""
 
@@ -23,14 +36,12 @@ class JumpingChild(ChildProcess):
         super().__init__(name, arguments, log_path)
         self._offset = log_path.with_name(f"{name}.offset")
         self.jump(0)
+        environment = prepare_faketime(log_path.parent)
         faked = (
             "env",
-            f"LD_PRELOAD={faketime_library()}",
+            *(f"{variable}={value}" for variable, value in environment.items()),
             f"FAKETIME_TIMESTAMP_FILE={self._offset}",
             f"FAKETIME_CACHE_DURATION={CLOCK_CACHE_S}",
-            "FAKETIME_DONT_FAKE_MONOTONIC=1",
-            # This workaround is meant for old C libraries, and it makes timed waits spin.
-            "FAKETIME_FORCE_MONOTONIC_FIX=0",
         )
         self._command = (*faked, *self._command)
 
