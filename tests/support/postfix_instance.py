@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import os
 import shutil
-import socket
 import tempfile
 from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager
@@ -13,6 +12,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from listeners import run_listener
+from mailraft.cluster.local import ports
 from scripted_relay import read_data
 
 SBIN = Path("/usr/sbin")
@@ -105,7 +105,7 @@ async def run_postfix(
     # The user postfix cannot enter pytest's temporary directories.
     directory = Path(tempfile.mkdtemp(prefix="mailraft-postfix-"))
     try:
-        instance = Postfix(directory, *_find_free_ports())
+        instance = Postfix(directory, *ports.choose(2))
         async with run_listener(instance.serve_sink) as sink_port:
             _configure(instance, sink_port, settings, submission_settings)
             try:
@@ -162,14 +162,6 @@ async def _control(instance: Postfix, command: str) -> int:
         SBIN / "postfix", "-c", instance.directory / "etc", command
     )
     return await process.wait()
-
-
-def _find_free_ports() -> tuple[int, int]:
-    with (
-        socket.create_server(("127.0.0.1", 0)) as first,
-        socket.create_server(("127.0.0.1", 0)) as second,
-    ):
-        return first.getsockname()[1], second.getsockname()[1]
 
 
 def _has_files(directory: Path) -> bool:

@@ -8,6 +8,8 @@ import time
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
+from mailraft.cluster.local import ports
+
 WEB_ROOT = Path("/var/lib/roundcube/public_html")
 DEFAULTS = Path("/etc/roundcube/defaults.inc.php")
 CONFIGURATION = """<?php
@@ -29,8 +31,7 @@ def roundcube(directory, imap_port, settings=""):
     (directory / "config.inc.php").write_text(
         CONFIGURATION.format(folder=directory, imap_port=imap_port) + settings
     )
-    with socket.create_server(("127.0.0.1", 0)) as probe:
-        port = probe.getsockname()[1]
+    [port] = ports.choose(1)
     command = ["php", "-S", f"127.0.0.1:{port}", "-t", WEB_ROOT]
     environment = {**os.environ, "ROUNDCUBE_CONFIG_DIR": str(directory)}
     with subprocess.Popen(command, env=environment, stderr=subprocess.DEVNULL) as server:
