@@ -335,7 +335,7 @@ class NodeServer:
         self._file_repairer = repairs.files
         self.digest_exchange.announce_missing = repairs.bodies.announce
         self.digest_exchange.on_missing = repairs.on_missing_elsewhere
-        self._snapshots.has_searched = repairs.bodies.has_searched
+        self._snapshots.approve_snapshot = repairs.bodies.approve_snapshot
         return repairs
 
     def _new_splitter(self) -> Splitter:

@@ -167,7 +167,7 @@ class SnapshotSender:
         self._next_id = time.time_ns()
         self.metrics = SnapshotMetrics()
         # This returns whether a node has none of the bodies that the local replica lacks.
-        self.has_searched: Callable[[GroupId, int], bool] = lambda *_: True
+        self.approve_snapshot: Callable[[GroupId, int], bool] = lambda *_: True
 
     def enqueue(self, request: SnapshotRequest) -> None:
         """Queue a snapshot to be sent. Consensus receives SnapshotSent when the transfer ends."""
@@ -223,7 +223,7 @@ class SnapshotSender:
         if status is None or not status.leading:
             raise SnapshotRejectedError("this replica is no longer the leader")
         # A snapshot omits a missing body, and would replace what may be its last copy.
-        if not self.has_searched(request.group, get_node_number(request.replica)):
+        if not self.approve_snapshot(request.group, get_node_number(request.replica)):
             raise SnapshotRejectedError("the receiver may have a body that this replica lacks")
         source = self._store.snapshot(request.group)
         if self._host.get_round_trip_s(get_node_number(request.replica)) > DISTANT_ROUND_TRIP_S:

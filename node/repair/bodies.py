@@ -7,11 +7,15 @@ quarantined and kept stores, and then all other nodes, which may hold a former r
 A corrupt body without a copy is deleted, so that scans, snapshots and garbage collection can pass
 it. It stays on the list of missing bodies until a copy appears or its message is purged. A body
 that the disk fails to read is never deleted.
+
+A node that had no copy can fetch one later, whose source may then be deleted. The node is therefore
+asked again before a body counts as lost, and before its replica is replaced or deleted.
 """
 
 from __future__ import annotations
 
 import asyncio
+import heapq
 import logging
 import time
 from collections.abc import Awaitable, Callable, Iterable, Sequence
@@ -81,6 +85,9 @@ class BodyRepairer:
         self._reported: dict[tuple[GroupId, Position], None] = {}
         self._reported_keys: dict[bytes, None] = {}
         self._silent_nodes: set[int] = set()
+        # The earlier searches of these nodes have been expired, which must happen only once.
+        self._snapshot_receivers: set[tuple[GroupId, int]] = set()
+        self._former_members: set[tuple[GroupId, int]] = set()
         self._round_finished = asyncio.Event()
         self._lock = asyncio.Lock()
         self._reader_slots = asyncio.Semaphore(READERS_MAX)
@@ -128,7 +135,22 @@ class BodyRepairer:
     def has_searched(self, group: GroupId, node: int) -> bool:
         """Return whether a node is known to have none of the bodies that a replica lacks."""
         entries = self.missing.get(group).values()
-        return not self.is_unchecked(group) and all(node in each.searched_s for each in entries)
+        return not self.is_unchecked(group) and all(each.is_absent_from(node) for each in entries)
+
+    def expire_searches(self, group: GroupId, node: int) -> None:
+        """Have a node asked again for all bodies that a replica lacks."""
+        for entry in self.missing.get(group).values():
+            entry.expire_search(node)
+
+    def approve_snapshot(self, group: GroupId, node: int) -> bool:
+        """Return whether a node has been searched since a snapshot was first due for it."""
+        if (group, node) not in self._snapshot_receivers:
+            self._snapshot_receivers.add((group, node))
+            self.expire_searches(group, node)
+        if not self.has_searched(group, node):
+            return False
+        self._snapshot_receivers.remove((group, node))
+        return True
 
     def announce(self, group: GroupId, node: int) -> list[Position]:
         """Return some of the missing bodies for a node that has asked for this replica's digests.
@@ -140,8 +162,12 @@ class BodyRepairer:
         if not missing:
             return []
         if node not in self._list_members(group):
-            unsearched = (each for each, entry in missing.items() if node not in entry.searched_s)
+            if (group, node) not in self._former_members:
+                self._former_members.add((group, node))
+                self.expire_searches(group, node)
+            unsearched = (each for each, entry in missing.items() if not entry.is_absent_from(node))
             return list(islice(unsearched, ANNOUNCED_MAX))
+        self._former_members.discard((group, node))
         pages = max(1, -(-len(missing) // ANNOUNCED_MAX))
         start = int(time.monotonic() / RETRY_S) % pages * ANNOUNCED_MAX
         return list(islice(missing, start, start + ANNOUNCED_MAX))
@@ -189,15 +215,8 @@ class BodyRepairer:
         async with self._lock:
             self._are_frames_valid = None
             self._translate_keys()
-            now_s = time.monotonic()
-            due = (
-                (group, position)
-                for group, entries in self.missing.by_group.items()
-                for position, entry in entries.items()
-                if entry.due_s <= now_s
-            )
             by_group: dict[GroupId, list[Position]] = {}
-            for group, position in sorted({*self._reported, *islice(due, RETRIES_PER_ROUND_MAX)}):
+            for group, position in sorted({*self._reported, *self._list_due()}):
                 by_group.setdefault(group, []).append(position)
             unreachable: set[int] = set()
             for group, positions in by_group.items():
@@ -205,6 +224,18 @@ class BodyRepairer:
                     await self._repair(group, positions[start : start + POSITIONS_MAX], unreachable)
             self.missing.save()
             self._round_finished.set()
+
+    def _list_due(self) -> list[tuple[GroupId, Position]]:
+        """Return the bodies that have waited longest, so that all of a long list get their turn."""
+        now_s = time.monotonic()
+        due = (
+            (entry.due_s, group, position)
+            for group, entries in self.missing.by_group.items()
+            for position, entry in entries.items()
+            if entry.due_s <= now_s
+        )
+        oldest = heapq.nsmallest(RETRIES_PER_ROUND_MAX, due)
+        return [(group, position) for _, group, position in oldest]
 
     def _translate_keys(self) -> None:
         """Report the bodies of live replicas, and drop those of forks and obsolete generations."""
@@ -224,6 +255,7 @@ class BodyRepairer:
         try:
             batch, corrupt = await self._examine(group, positions)
             await self._search(group, batch, unreachable)
+            await self._confirm_losses(group, batch, unreachable)
             self._give_up(group, batch, corrupt)
         except UnknownGroupError:  # The replica was moved away.
             for position in positions:
@@ -290,6 +322,19 @@ class BodyRepairer:
                 if not (replaced or response.searched):
                     break
                 wanted = [each for each in wanted[response.searched :] if each in batch]
+
+    async def _confirm_losses(self, group: GroupId, batch: _Batch, unreachable: set[int]) -> None:
+        """Ask the other members once more for the bodies that are about to be given up."""
+        others = self._list_members(group)
+        doubtful = {
+            position: entry
+            for position, entry in batch.items()
+            if entry.is_search_exhausted({self._view.node, *others}) and not entry.is_hopeless
+        }
+        for entry in doubtful.values():
+            for node in others:
+                del entry.searched_s[node]
+        await self._search(group, doubtful, unreachable)
 
     async def _ask(
         self, node: int, group: GroupId, positions: Sequence[Position], timeout_s: float
@@ -358,7 +403,7 @@ class BodyRepairer:
         for position, entry in remaining.items():
             if position in corrupt:
                 self._discard_if_corrupt(group, position)
-            is_hopeless = members <= entry.searched_s.keys() and not entry.is_unreadable
+            is_hopeless = entry.is_search_exhausted(members)
             is_mail = body_match.read_record(self._store.view(group), position) is not None
             if is_hopeless and is_mail and not entry.is_lost:
                 log.critical("shard %d: no node has an intact copy of body %d-%d", group, *position)

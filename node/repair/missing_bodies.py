@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import struct
 from dataclasses import dataclass, field
 
@@ -12,6 +13,7 @@ from mailraft.node.mailstore.cold.rows import Position
 
 # Further bodies are left as they are, and a later scrub finds them again.
 BODIES_MAX = 50_000
+_EXPIRED_S = -math.inf
 _ENTRY = struct.Struct(">IQI")
 
 
@@ -25,6 +27,20 @@ class MissingBody:
     is_hopeless: bool = False  # Every member of the shard has been searched.
     is_lost: bool = False  # In addition, the state refers to the body.
     due_s: float = 0.0
+
+    def is_absent_from(self, node: int) -> bool:
+        """Return whether a node has found no copy, in a search that has not expired."""
+        return self.searched_s.get(node, _EXPIRED_S) > _EXPIRED_S
+
+    def is_search_exhausted(self, members: set[int]) -> bool:
+        """Return whether no member has found a copy, and the local one cannot be intact either."""
+        return members <= self.searched_s.keys() and not self.is_unreadable
+
+    def expire_search(self, node: int) -> None:
+        """Have a node asked again. A body that counts as lost stays lost meanwhile."""
+        if node in self.searched_s:
+            self.searched_s[node] = _EXPIRED_S
+            self.due_s = 0.0
 
 
 class MissingBodies:

@@ -62,6 +62,7 @@ class ReplicaVerifier:
         request = self._requests.get((group, node))
         if request is None or self._is_expired(request):
             request = self._requests[group, node] = _VerificationRequest(time_s)
+            self._bodies.expire_searches(group, node)
         request.asked_s = time_s
         return request.verified_s is not None and self._bodies.has_searched(group, node)
 

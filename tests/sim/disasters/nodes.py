@@ -25,7 +25,7 @@ from mailraft.node.common.interfaces import (
     get_node_number,
 )
 from mailraft.node.common.throttle import BackgroundBudget
-from mailraft.node.consensus.messages import GroupStatus
+from mailraft.node.consensus.messages import GroupStatus, ReleaseLog
 from mailraft.node.consensus.quorum_reads import ReplicaPosition
 from mailraft.node.engine.disk_space import DiskReserve
 from mailraft.node.engine.files import quarantine
@@ -370,6 +370,10 @@ class FakeRuntime:
     async def transfer(self, _group: GroupId, *, deadline_s: float) -> bool:
         """Keep the leadership, because the simulation holds the elections."""
         return False
+
+    def submit(self, event: ReleaseLog) -> None:
+        """Keep the log, because the simulation decides when it is compacted."""
+        assert isinstance(event, ReleaseLog)
 
     def notify_pending(self, _group: GroupId) -> None:
         self._node.cluster.process_requests(self._node)

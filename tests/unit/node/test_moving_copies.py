@@ -1,0 +1,127 @@
+"""A peer that had no copy of a body can have the last one later, so its answer does not last."""
+
+from contextlib import closing
+from types import SimpleNamespace
+from unittest.mock import AsyncMock, Mock
+
+import pytest
+from tests.unit.node.test_body_match import BODY, POSITION, build_copy, build_repairer
+
+from engine_machines import GROUP, INITIAL_CONFIGURATION, REPLICA
+from mailraft.internal.v1 import repair_pb2
+from mailraft.node.common.interfaces import AppendEntries, Entry, EntryKind
+from mailraft.node.common.throttle import BackgroundBudget, Throttle
+from mailraft.node.engine import keys
+from mailraft.node.engine.store import NodeStore
+from mailraft.node.repair import bodies
+from mailraft.node.repair.verification import ReplicaVerifier
+
+NOTHING = repair_pb2.ReadBodiesResponse(searched=1)
+FOUND = repair_pb2.ReadBodiesResponse(searched=1, copies=[build_copy(BODY)])
+SILENCE = None
+
+
+class DamagedNode:
+    """Node 1 lacks a body, and `responses` has what each peer replies when it is asked for it."""
+
+    def __init__(self, store):
+        self.store = store
+        self.now_s = 1_000.0
+        self.responses = {2: NOTHING, 3: SILENCE}
+        self.repairer = build_repairer(store)
+        self.read_bodies = self.repairer._peers.read_bodies
+        self.read_bodies.side_effect = lambda node, *_: self.responses[node]
+        runtime = Mock(store=store, replicas={GROUP: Mock(read=AsyncMock())})
+        throttle = Throttle(BackgroundBudget())
+        self.verifier = ReplicaVerifier(runtime, self.repairer, throttle, AsyncMock())
+
+    async def run_round(self):
+        self.now_s += bodies.RETRY_S
+        await self.verifier.run_round()
+        await self.repairer.run_round()
+
+    def has_given_up(self):
+        return self.repairer.missing.get(GROUP)[POSITION].is_hopeless
+
+    def permits_rebuild(self):
+        return self.verifier.request(GROUP, 2)
+
+    def permits_snapshot(self):
+        return self.repairer.approve_snapshot(GROUP, 2)
+
+    def permits_removal(self):
+        self.repairer._list_members = lambda _: [3]
+        return not self.repairer.announce(GROUP, 2)
+
+
+@pytest.fixture
+async def node(tmp_path, monkeypatch):
+    """Yield a node that has asked node 2 in vain, while node 3 was silent."""
+    with closing(NodeStore.open(tmp_path, cluster_id="c1", node=1)) as store:
+        store.create_group(GROUP, REPLICA, INITIAL_CONFIGURATION)
+        entry = Entry(POSITION[0], 1, EntryKind.COMMAND, b"payload", (BODY,))
+        store.write([AppendEntries(GROUP, (entry,))])
+        store.discard_body(keys.body(GROUP, store.generation(GROUP), *POSITION))
+        damaged = DamagedNode(store)
+        monkeypatch.setattr(bodies, "time", SimpleNamespace(monotonic=lambda: damaged.now_s))
+        damaged.repairer.report(GROUP, POSITION)
+        await damaged.run_round()
+        yield damaged
+
+
+async def test_a_copy_that_has_moved_between_peers_is_found(node):
+    """Node 2 has fetched the body from the quarantine of node 3, which was then deleted."""
+    node.responses = {2: FOUND, 3: NOTHING}
+    await node.run_round()
+    assert node.store.body(GROUP, *POSITION) == BODY
+
+
+async def test_a_body_is_given_up_only_after_current_answers(node):
+    """Afterwards, the peers are not asked in every round, and their silence changes nothing."""
+    node.responses = {2: SILENCE, 3: NOTHING}
+    await node.run_round()
+    assert not node.has_given_up()
+    node.responses[2] = NOTHING
+    await node.run_round()
+    assert node.has_given_up()
+    node.read_bodies.reset_mock()
+    await node.run_round()
+    node.read_bodies.assert_not_called()
+    node.responses[2] = SILENCE
+    node.repairer.expire_searches(GROUP, 2)
+    await node.run_round()
+    assert node.has_given_up()
+
+
+@pytest.mark.parametrize("has_copy", [True, False])
+@pytest.mark.parametrize("action", ["rebuild", "snapshot", "removal"])
+async def test_a_replica_is_searched_again_before_it_is_discarded(node, action, has_copy):
+    """The permission waits for a new answer, and then follows whether there was a copy or not."""
+    is_permitted = getattr(node, f"permits_{action}")
+    node.responses[2] = SILENCE
+    for _ in range(2):
+        assert not is_permitted()
+        await node.run_round()
+    node.responses[2] = FOUND if has_copy else NOTHING
+    await node.run_round()
+    assert is_permitted()
+    assert node.store.body(GROUP, *POSITION) == (BODY if has_copy else None)
+
+
+async def test_each_snapshot_needs_a_search_of_its_own(node):
+    """The receiver may have fetched a copy since the previous snapshot."""
+    for _ in range(2):
+        assert not node.permits_snapshot()
+        await node.run_round()
+        assert node.permits_snapshot()
+
+
+async def test_every_body_of_a_long_list_is_sought(node, monkeypatch):
+    """The first body is due again in each round, but the second has waited longer."""
+    monkeypatch.setattr(bodies, "RETRIES_PER_ROUND_MAX", 1)
+    entry = Entry(3, 1, EntryKind.COMMAND, b"payload", (BODY,))
+    node.store.write([AppendEntries(GROUP, (entry,))])
+    node.store.discard_body(keys.body(GROUP, node.store.generation(GROUP), 3, 0))
+    node.repairer.missing.add(GROUP, (3, 0))
+    await node.run_round()
+    assert node.repairer.has_searched(GROUP, 2)
