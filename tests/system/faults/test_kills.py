@@ -22,6 +22,8 @@ pytestmark = [pytest.mark.timeout(400), pytest.mark.slow]
 DEAD_S = 1.5
 # This generous limit covers Python's startup on a loaded machine with two cores.
 SERVES_LIMIT_S = 30.0
+# With a short log, a node also needs snapshots. They grow with the load, and a busy leader is slow.
+SNAPSHOTS_LIMIT_S = 120.0
 
 
 async def test_kill_each_node_in_turn(cluster: LocalCluster) -> None:
@@ -95,7 +97,7 @@ async def test_kill_at_failpoints(armed: LocalCluster) -> None:
                     armed.kill(node)
                 child.failpoints = ""
                 armed.start(node)
-                served_s.append(await wait_until_serving(armed, node, SERVES_LIMIT_S))
+                served_s.append(await wait_until_serving(armed, node, SNAPSHOTS_LIMIT_S))
         hit = len(failpoints.NAMES) - len(missed)
         remark = f"{hit} of {len(failpoints.NAMES)} points; serves again <= {max(served_s):.1f} s"
         await verify_run("kill -9 at failpoints", armed, load, remark)
