@@ -335,7 +335,8 @@ class NodeServer:
         self._file_repairer = repairs.files
         self.digest_exchange.announce_missing = repairs.bodies.announce
         self.digest_exchange.on_missing = repairs.on_missing_elsewhere
-        self._snapshots.approve_snapshot = repairs.bodies.approve_snapshot
+        self._snapshots.approve_snapshot = repairs.snapshot_guard.approve
+        self._snapshot_receiver.check_omitted = repairs.snapshot_guard.check_omitted
         return repairs
 
     def _new_splitter(self) -> Splitter:

@@ -541,6 +541,8 @@ UNGATED: Mapping[str, str] = MappingProxyType(
         "mailraft.internal.v1.ReplicaReport.cold_bytes": "it only improves an estimate",
         "mailraft.internal.v1.ReplicaReport.copy": "the controller also watches the free space",
         "mailraft.internal.v1.SnapshotOffer.size_bytes": "the receiver also checks each pack",
+        "mailraft.internal.v1.SnapshotEnd.omitted_indexes": "the sender also searches the receiver",
+        "mailraft.internal.v1.SnapshotEnd.omitted_ordinals": "older nodes ignore both lists",
         "mailraft.internal.v1.InstallSnapshotResponse.lacks_space": "older nodes retry sooner",
         "mailraft.internal.v1.ReplicaProgress.is_copying": "a learner is promoted sooner",
         "mailraft.internal.v1.ReplicaReport.sizes": "an older controller ignores it",

@@ -11,7 +11,8 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable, Sequence
+from contextlib import AbstractAsyncContextManager, nullcontext
 from dataclasses import dataclass, field
 
 import grpc
@@ -25,6 +26,7 @@ from mailraft.node.engine import snapshot
 from mailraft.node.engine.errors import EngineError
 from mailraft.node.engine.records import AppliedPosition, decode_configuration
 from mailraft.node.engine.snapshot import SnapshotDamagedError, SnapshotSink, SnapshotTotals
+from mailraft.node.mailstore.cold.rows import Position
 from mailraft.node.peers.identity import check_addressing, require_caller_certificate
 from mailraft.node.runtime.catch_up import is_voting
 from mailraft.node.runtime.copy_space import UNFINISHED_FACTOR, CopySpaceError
@@ -49,6 +51,8 @@ PROVEN_SIZE_KEPT_S = 600.0
 REPLACEMENT_FACTOR = 1.1
 
 DONE, REFUSED = snapshot_pb2.SNAPSHOT_VERDICT_DONE, snapshot_pb2.SNAPSHOT_VERDICT_REFUSED
+
+_OmissionCheck = Callable[[GroupId, Sequence[Position]], AbstractAsyncContextManager[bool]]
 
 
 class _InvalidSnapshotError(Exception):
@@ -77,6 +81,8 @@ class SnapshotReceiver:
         self._receiving: dict[GroupId, _IncomingSnapshot] = {}
         self._space = runtime.copy_space
         self._proven_sizes: dict[GroupId, tuple[int, float]] = {}  # Each size, and its expiry.
+        # This yields whether the local replica has one of the bodies that a snapshot omits.
+        self.check_omitted: _OmissionCheck = lambda *_: nullcontext(enter_result=False)
 
     def declare_task(self) -> BackgroundTask:
         return BackgroundTask(
@@ -237,7 +243,14 @@ class SnapshotReceiver:
                         packs_held=receiving.sink.packs_received
                     )
                 case "end":
-                    await self._finish(receiving, request.end)
+                    end = request.end
+                    omitted = list(zip(end.omitted_indexes, end.omitted_ordinals, strict=False))
+                    async with self.check_omitted(receiving.offer.group, omitted) as has_copy:
+                        if receiving.stream is not requests:
+                            return
+                        if has_copy:
+                            raise _InvalidSnapshotError("it omits a body that the receiver has")
+                        await self._finish(receiving, end)
                     yield snapshot_pb2.InstallSnapshotResponse(verdict=DONE)
                     return
                 case _:

@@ -11,7 +11,7 @@ import asyncio
 import logging
 import time
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import partial
 
@@ -25,6 +25,7 @@ from mailraft.node.consensus.messages import SnapshotRequest, SnapshotSent
 from mailraft.node.engine.errors import EngineError
 from mailraft.node.engine.records import encode_configuration
 from mailraft.node.engine.snapshot import SnapshotPack, SnapshotSource
+from mailraft.node.mailstore.cold.rows import Position
 from mailraft.node.peers.grpc_stream import PEER_OPTIONS
 from mailraft.node.replica import disk_reads
 from mailraft.node.runtime.loop import Runtime
@@ -77,8 +78,9 @@ class _PackFeed:
     Unacknowledged packs are kept, so that an interrupted stream can resume.
     """
 
-    def __init__(self, source: SnapshotSource) -> None:
+    def __init__(self, source: SnapshotSource, omitted: Sequence[Position] = ()) -> None:
         self._source = source
+        self._omitted = omitted
         self._packs: Iterator[SnapshotPack] = source.packs()
         # The packs that were read but not acknowledged.
         self._unacknowledged: deque[SnapshotPack] = deque()
@@ -136,7 +138,10 @@ class _PackFeed:
         self.acknowledge(count)
 
     def end(self) -> snapshot_pb2.SnapshotEnd:
-        return end_to_wire(self._source)
+        end = end_to_wire(self._source)
+        end.omitted_indexes.extend(index for index, _ in self._omitted)
+        end.omitted_ordinals.extend(ordinal for _, ordinal in self._omitted)
+        return end
 
 
 @dataclass(slots=True)
@@ -166,8 +171,8 @@ class SnapshotSender:
         # Start from the clock, so that ids differ between process runs.
         self._next_id = time.time_ns()
         self.metrics = SnapshotMetrics()
-        # This returns whether a node has none of the bodies that the local replica lacks.
-        self.approve_snapshot: Callable[[GroupId, int], bool] = lambda *_: True
+        # This returns the bodies that the local replica lacks, or None if a node may have one.
+        self.approve_snapshot: Callable[[GroupId, int], list[Position] | None] = lambda *_: []
 
     def enqueue(self, request: SnapshotRequest) -> None:
         """Queue a snapshot to be sent. Consensus receives SnapshotSent when the transfer ends."""
@@ -223,7 +228,8 @@ class SnapshotSender:
         if status is None or not status.leading:
             raise SnapshotRejectedError("this replica is no longer the leader")
         # A snapshot omits a missing body, and would replace what may be its last copy.
-        if not self.approve_snapshot(request.group, get_node_number(request.replica)):
+        omitted = self.approve_snapshot(request.group, get_node_number(request.replica))
+        if omitted is None:
             raise SnapshotRejectedError("the receiver may have a body that this replica lacks")
         source = self._store.snapshot(request.group)
         if self._host.get_round_trip_s(get_node_number(request.replica)) > DISTANT_ROUND_TRIP_S:
@@ -247,7 +253,7 @@ class SnapshotSender:
             snapshot_id=self._next_id,
             size_bytes=self._estimate_size(request.group),
         )
-        return offer, _PackFeed(source)
+        return offer, _PackFeed(source, omitted)
 
     async def _transfer(
         self, request: SnapshotRequest, offer: snapshot_pb2.SnapshotOffer, feed: _PackFeed

@@ -86,11 +86,11 @@ class BodyRepairer:
         self._reported_keys: dict[bytes, None] = {}
         self._silent_nodes: set[int] = set()
         # The earlier searches of these nodes have been expired, which must happen only once.
-        self._snapshot_receivers: set[tuple[GroupId, int]] = set()
         self._former_members: set[tuple[GroupId, int]] = set()
         self._round_finished = asyncio.Event()
         self._lock = asyncio.Lock()
         self._reader_slots = asyncio.Semaphore(READERS_MAX)
+        self.storing = asyncio.Lock()  # No copy is stored while somebody else holds this lock.
         self.missing = MissingBodies(self._store)
         self.repaired = 0
         self.fetched_bytes = 0
@@ -141,16 +141,6 @@ class BodyRepairer:
         """Have a node asked again for all bodies that a replica lacks."""
         for entry in self.missing.get(group).values():
             entry.expire_search(node)
-
-    def approve_snapshot(self, group: GroupId, node: int) -> bool:
-        """Return whether a node has been searched since a snapshot was first due for it."""
-        if (group, node) not in self._snapshot_receivers:
-            self._snapshot_receivers.add((group, node))
-            self.expire_searches(group, node)
-        if not self.has_searched(group, node):
-            return False
-        self._snapshot_receivers.remove((group, node))
-        return True
 
     def announce(self, group: GroupId, node: int) -> list[Position]:
         """Return some of the missing bodies for a node that has asked for this replica's digests.
@@ -316,8 +306,11 @@ class BodyRepairer:
                 replaced = await self._accept(group, response.copies, batch.keys())
                 for position in replaced:
                     del batch[position]
+                supplied = {decode_position(each.position) for each in response.copies}
                 for position in batch.keys() & set(wanted[: response.searched]):
-                    batch[position].searched_s[node] = time.monotonic()
+                    batch[position].record_search(
+                        node, time.monotonic(), is_mismatched=position in supplied
+                    )
                 await self._throttle.pace(response.ByteSize())
                 if not (replaced or response.searched):
                     break
@@ -360,7 +353,11 @@ class BodyRepairer:
         # The check of a blob's first part may need its later ones.
         for copy in reversed(candidates):
             position = decode_position(copy.position)
-            if position not in accepted and await self._store_if_matching(group, copy, candidates):
+            if position in accepted:
+                continue
+            async with self.storing:
+                is_stored = await self._store_if_matching(group, copy, candidates)
+            if is_stored:
                 accepted[position] = copy.stored
                 self.missing.remove(group, position)
                 self.repaired += 1

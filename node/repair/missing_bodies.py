@@ -23,10 +23,20 @@ class MissingBody:
 
     # The time at which each node has last searched its stores without finding a copy.
     searched_s: dict[int, float] = field(default_factory=dict)
+    # In their last search, these nodes have supplied a copy that was not the wanted body.
+    mismatched_nodes: frozenset[int] = frozenset()
     is_unreadable: bool = False  # The local copy may still be intact.
     is_hopeless: bool = False  # Every member of the shard has been searched.
     is_lost: bool = False  # In addition, the state refers to the body.
     due_s: float = 0.0
+
+    def record_search(self, node: int, time_s: float, *, is_mismatched: bool) -> None:
+        """Record that a node has searched all its stores without finding the wanted body."""
+        self.searched_s[node] = time_s
+        if is_mismatched:
+            self.mismatched_nodes |= {node}
+        elif node in self.mismatched_nodes:
+            self.mismatched_nodes -= {node}
 
     def is_absent_from(self, node: int) -> bool:
         """Return whether a node has found no copy, in a search that has not expired."""

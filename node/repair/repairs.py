@@ -44,6 +44,7 @@ from mailraft.node.repair.quarantine_release import QuarantineRelease
 from mailraft.node.repair.rebuild import has_majority_without_one
 from mailraft.node.repair.report import DamageReport
 from mailraft.node.repair.resumption import ReplicaResumer
+from mailraft.node.repair.snapshot_guard import SnapshotGuard
 from mailraft.node.repair.verification import ReplicaVerifier
 from mailraft.node.replica.worklist import ReplicaWorklist
 from mailraft.node.runtime.hosting import ReplicaManager
@@ -103,6 +104,7 @@ class RepairManager:
         self.bodies = BodyRepairer(
             view, runtime, peers, self.body_finder, Throttle(budget), self.files.restore_blob_frames
         )
+        self.snapshot_guard = SnapshotGuard(self._store, self.bodies)
         self.verifier = ReplicaVerifier(runtime, self.bodies, Throttle(budget), self.on_damaged)
         self.resumer = ReplicaResumer(runtime, hosting, self.bodies, self.on_damaged)
         self._quarantine = QuarantineRelease(

@@ -1,11 +1,12 @@
 """A peer that had no copy of a body can have the last one later, so its answer does not last."""
 
+import asyncio
 from contextlib import closing
 from types import SimpleNamespace
 from unittest.mock import AsyncMock, Mock
 
 import pytest
-from tests.unit.node.test_body_match import BODY, POSITION, build_copy, build_repairer
+from tests.unit.node.test_body_match import BODY, OTHER_BODY, POSITION, build_copy, build_repairer
 
 from engine_machines import GROUP, INITIAL_CONFIGURATION, REPLICA
 from mailraft.internal.v1 import repair_pb2
@@ -13,8 +14,10 @@ from mailraft.node.common.interfaces import AppendEntries, Entry, EntryKind
 from mailraft.node.common.throttle import BackgroundBudget, Throttle
 from mailraft.node.engine import keys
 from mailraft.node.engine.store import NodeStore
-from mailraft.node.repair import bodies
+from mailraft.node.repair import bodies, snapshot_guard
+from mailraft.node.repair.snapshot_guard import SnapshotGuard
 from mailraft.node.repair.verification import ReplicaVerifier
+from three_nodes import wait_until
 
 NOTHING = repair_pb2.ReadBodiesResponse(searched=1)
 FOUND = repair_pb2.ReadBodiesResponse(searched=1, copies=[build_copy(BODY)])
@@ -29,6 +32,7 @@ class DamagedNode:
         self.now_s = 1_000.0
         self.responses = {2: NOTHING, 3: SILENCE}
         self.repairer = build_repairer(store)
+        self.guard = SnapshotGuard(store, self.repairer)
         self.read_bodies = self.repairer._peers.read_bodies
         self.read_bodies.side_effect = lambda node, *_: self.responses[node]
         runtime = Mock(store=store, replicas={GROUP: Mock(read=AsyncMock())})
@@ -47,7 +51,7 @@ class DamagedNode:
         return self.verifier.request(GROUP, 2)
 
     def permits_snapshot(self):
-        return self.repairer.approve_snapshot(GROUP, 2)
+        return self.guard.approve(GROUP, 2) is not None
 
     def permits_removal(self):
         self.repairer._list_members = lambda _: [3]
@@ -114,6 +118,40 @@ async def test_each_snapshot_needs_a_search_of_its_own(node):
         assert not node.permits_snapshot()
         await node.run_round()
         assert node.permits_snapshot()
+
+
+async def test_a_receiver_need_not_check_a_copy_that_was_rejected(node):
+    """Its entry at that position was never committed, so it would refuse every snapshot."""
+    other = repair_pb2.ReadBodiesResponse(searched=1, copies=[build_copy(OTHER_BODY)])
+    for response, omitted in [(NOTHING, [POSITION]), (other, []), (NOTHING, [POSITION])]:
+        node.responses[2] = response
+        assert not node.permits_snapshot()
+        await node.run_round()
+        assert node.guard.approve(GROUP, 2) == omitted
+
+
+async def test_no_copy_is_stored_between_the_check_and_the_installation(node, monkeypatch):
+    """A reader's copy waits, and the check finds it afterwards, even at the end of a long list."""
+    monkeypatch.setattr(snapshot_guard, "POSITIONS_PER_READ", 2)
+    omitted = [(7, 0), (8, 0), (9, 0), POSITION]
+    node.responses[2] = FOUND
+    async with node.guard.check_omitted(GROUP, omitted) as has_copy:
+        assert not has_copy
+        fetching = asyncio.create_task(node.repairer.fetch(GROUP, POSITION))
+        await wait_until(lambda: fetching.done() or node.repairer.storing._waiters)
+        assert node.store.body(GROUP, *POSITION) is None
+    assert await fetching == BODY
+    async with node.guard.check_omitted(GROUP, omitted) as has_copy:
+        assert has_copy
+
+
+async def test_a_receiver_looks_for_the_omitted_bodies_at_once(node):
+    """Its quarantine may have the last copy, and is released when it lacks no body."""
+    node.repairer.missing.remove(GROUP, POSITION)
+    assert node.repairer.has_searched(GROUP, 1)
+    async with node.guard.check_omitted(GROUP, [POSITION]):
+        pass
+    assert not node.repairer.has_searched(GROUP, 1)
 
 
 async def test_every_body_of_a_long_list_is_sought(node, monkeypatch):

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 import threading
+import time
 from collections.abc import AsyncIterator
 from pathlib import Path
 from random import Random
@@ -259,8 +260,14 @@ async def test_a_body_without_any_copy_is_reported_until_it_returns(nodes: Three
 
 
 @pytest.mark.slow
-async def test_a_snapshot_does_not_replace_the_last_copy(nodes: ThreeNodes) -> None:
-    """The only intact copy is on a node that was down, and that needs a snapshot."""
+@pytest.mark.parametrize("is_search_outdated", [False, True])
+async def test_a_snapshot_does_not_replace_the_last_copy(
+    nodes: ThreeNodes, is_search_outdated: bool
+) -> None:
+    """The only intact copy is on a node that was down, and that needs a snapshot.
+
+    An outdated search stands for a node that has fetched its copy after the leader asked for it.
+    """
     await nodes.stop(3)
     await wait_until(lambda: nodes.leader != 0)
     async with nodes.client() as mail:
@@ -278,8 +285,15 @@ async def test_a_snapshot_does_not_replace_the_last_copy(nodes: ThreeNodes) -> N
     repairers = [nodes.running[number]._repairs.bodies for number in (1, 2)]
     sender = nodes.running[nodes.leader]._snapshots.metrics
     async with repairers[0]._lock, repairers[1]._lock:  # The snapshot would win the race.
+        leader = nodes.running[nodes.leader]._repairs
+        if is_search_outdated:
+            leader.snapshot_guard._receivers.add((SHARD, 3))
+            for entry in leader.bodies.missing.get(SHARD).values():
+                entry.searched_s[3] = time.monotonic()
         await nodes.start(3)
         await wait_until(lambda: sender.failed + sender.sent > 0)
+        assert (sender.sent_bytes > 0) == is_search_outdated
+        assert sender.sent == 0
     await nodes.settle()
     await assert_repaired_in_place(nodes)
 

@@ -5,8 +5,10 @@ The transfer of a replica's state and message bodies to a replica that is too fa
 up from the log.
 """
 
+from collections import abc as _abc
 from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
+from google.protobuf.internal import containers as _containers
 from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
 from mailraft.internal.v1 import raft_pb2 as _raft_pb2
 import builtins as _builtins
@@ -240,20 +242,32 @@ class SnapshotEnd(_message.Message):
     PACK_COUNT_FIELD_NUMBER: _builtins.int
     ROW_COUNT_FIELD_NUMBER: _builtins.int
     CRC32C_FIELD_NUMBER: _builtins.int
+    OMITTED_INDEXES_FIELD_NUMBER: _builtins.int
+    OMITTED_ORDINALS_FIELD_NUMBER: _builtins.int
     pack_count: _builtins.int
     row_count: _builtins.int
     crc32c: _builtins.int
     """The CRC-32C of the `crc32c` values of all packs, each as a little-endian u32."""
+    @_builtins.property
+    def omitted_indexes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """The positions of the bodies that the sender lacks, as two lists of the same length. A receiver
+        that has one of them refuses the snapshot, because its copy may be the last one.
+        """
+
+    @_builtins.property
+    def omitted_ordinals(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
     def __init__(
         self,
         *,
         pack_count: _builtins.int = ...,
         row_count: _builtins.int = ...,
         crc32c: _builtins.int = ...,
+        omitted_indexes: _abc.Iterable[_builtins.int] | None = ...,
+        omitted_ordinals: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["crc32c", b"crc32c", "pack_count", b"pack_count", "row_count", b"row_count"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["crc32c", b"crc32c", "omitted_indexes", b"omitted_indexes", "omitted_ordinals", b"omitted_ordinals", "pack_count", b"pack_count", "row_count", b"row_count"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
