@@ -20,14 +20,12 @@ from bench.logins import create_login
 from mailraft.client import AsyncClient, MailraftError
 from mailraft.cluster.local.cluster import LocalCluster
 from mailraft.cluster.ops.operator import AdminClient
-from mailraft.v1 import cluster_pb2
 from mailraft.wire.errors import NotFoundError
 
 DEADLINE_S, PAUSE_S = 60.0, 0.25
 READERS = tuple(f"reader{number}" for number in range(4))
 # This is the size of a message with a typical attachment. Such messages hold most bytes of a store.
 ATTACHMENT_BYTES = 512 * 1024
-_TRANSFER_LOGGED = b"action completed: transfer the leadership"
 FAULTS = "lost", "duplicated", "bounced", "stale reads", "other violations"
 
 
@@ -59,9 +57,6 @@ class SteadyLoad:
         self.disk_bytes: dict[str, int] = defaultdict(int)  # The peak of the fullest node.
         self.counts: Counter[str] = Counter(dict.fromkeys(("acknowledged", *FAULTS), 0))
         self._ledger = Ledger()
-        self.elections: dict[str, int] = defaultdict(int)
-        self._terms: dict[int, int] = {}
-        self._transfers = 0
         encoded = base64.encodebytes(random.randbytes(ATTACHMENT_BYTES * 3 // 4))
         self._attachment = encoded.replace(b"\n", b"\r\n")
 
@@ -159,24 +154,10 @@ class SteadyLoad:
 
     async def _watch_nodes(self) -> None:
         status = await self._operator.status()
-        self._count_elections(each.shard for each in status.shards)
         for node in status.nodes:
             self.loop_lag_ms[self.phase] = max(self.loop_lag_ms[self.phase], node.loop_lag_ms)
             self.disk_bytes[self.phase] = max(self.disk_bytes[self.phase], node.disk_used_bytes)
         await asyncio.sleep(2.0)
-
-    def _count_elections(self, shards: Iterable[cluster_pb2.Shard]) -> None:
-        """Count the new terms, without each shard's first and those of planned transfers."""
-        for shard in shards:
-            if term := shard.leader.term:
-                known = self._terms.get(shard.id, term)
-                self._terms[shard.id] = max(known, term)
-                self.elections[self.phase] += self._terms[shard.id] - known
-        # A transfer is logged before the status has its term, so the count can briefly be negative.
-        logs = self._cluster.logs_folder.glob("n*.log")
-        transfers = sum(each.read_bytes().count(_TRANSFER_LOGGED) for each in logs)
-        self.elections[self.phase] -= transfers - self._transfers
-        self._transfers = transfers
 
     def describe_counts(self) -> str:
         return ", ".join(f"{count:,} {name}" for name, count in self.counts.items())

@@ -75,7 +75,7 @@ async def _print_progress(operator: AdminClient, load: SteadyLoad) -> bool:
         f"{len(status.shards) - 1} shards, "
         f"disks {[n.disk_used_bytes // MIB for n in status.nodes]}, "
         f"longest write {load.write_s[NORMAL]:.1f} s, "
-        f"longest stall {load.loop_lag_ms[NORMAL]} ms, {load.elections[NORMAL]} elections, "
+        f"longest stall {load.loop_lag_ms[NORMAL]} ms, "
         f"jobs {[each.activity for each in jobs[:3]]}",
         flush=True,
     )
@@ -144,7 +144,6 @@ async def _measure(directory: Path, megabytes: int) -> tuple[list[str], bool]:
         *((name, f"{count:,}") for name, count in load.counts.items()),
         *((f"longest write {phase}, s", f"{s:.2f}") for phase, s in load.write_s.items()),
         *((f"longest event loop stall {p}, ms", f"{ms:,}") for p, ms in load.loop_lag_ms.items()),
-        *((f"unplanned elections {phase}", f"{n:,}") for phase, n in load.elections.items()),
         ("disk of each node, MiB", " ".join(f"{each:,}" for each in disks)),
         ("largest deviation from their mean", f"{deviation:.0%}"),
     ]
