@@ -11,7 +11,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Callable
 from contextlib import AbstractAsyncContextManager, nullcontext
 from dataclasses import dataclass, field
 
@@ -26,12 +26,11 @@ from mailraft.node.engine import snapshot
 from mailraft.node.engine.errors import EngineError
 from mailraft.node.engine.records import AppliedPosition, decode_configuration
 from mailraft.node.engine.snapshot import SnapshotDamagedError, SnapshotSink, SnapshotTotals
-from mailraft.node.mailstore.cold.rows import Position
 from mailraft.node.peers.identity import check_addressing, require_caller_certificate
 from mailraft.node.runtime.catch_up import is_voting
 from mailraft.node.runtime.copy_space import UNFINISHED_FACTOR, CopySpaceError
 from mailraft.node.runtime.loop import Runtime
-from mailraft.node.runtime.snapshot_frames import pack_from_wire
+from mailraft.node.runtime.snapshot_frames import OmittedBodies, omitted_from_wire, pack_from_wire
 
 log = logging.getLogger(__name__)
 
@@ -52,7 +51,7 @@ REPLACEMENT_FACTOR = 1.1
 
 DONE, REFUSED = snapshot_pb2.SNAPSHOT_VERDICT_DONE, snapshot_pb2.SNAPSHOT_VERDICT_REFUSED
 
-_OmissionCheck = Callable[[GroupId, Sequence[Position]], AbstractAsyncContextManager[bool]]
+_OmissionCheck = Callable[[GroupId, OmittedBodies], AbstractAsyncContextManager[bool]]
 
 
 class _InvalidSnapshotError(Exception):
@@ -243,14 +242,13 @@ class SnapshotReceiver:
                         packs_held=receiving.sink.packs_received
                     )
                 case "end":
-                    end = request.end
-                    omitted = list(zip(end.omitted_indexes, end.omitted_ordinals, strict=False))
+                    omitted = omitted_from_wire(request.end)
                     async with self.check_omitted(receiving.offer.group, omitted) as has_copy:
                         if receiving.stream is not requests:
                             return
                         if has_copy:
                             raise _InvalidSnapshotError("it omits a body that the receiver has")
-                        await self._finish(receiving, end)
+                        await self._finish(receiving, request.end)
                     yield snapshot_pb2.InstallSnapshotResponse(verdict=DONE)
                     return
                 case _:

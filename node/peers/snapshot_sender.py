@@ -11,7 +11,7 @@ import asyncio
 import logging
 import time
 from collections import deque
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from functools import partial
 
@@ -25,11 +25,15 @@ from mailraft.node.consensus.messages import SnapshotRequest, SnapshotSent
 from mailraft.node.engine.errors import EngineError
 from mailraft.node.engine.records import encode_configuration
 from mailraft.node.engine.snapshot import SnapshotPack, SnapshotSource
-from mailraft.node.mailstore.cold.rows import Position
 from mailraft.node.peers.grpc_stream import PEER_OPTIONS
 from mailraft.node.replica import disk_reads
 from mailraft.node.runtime.loop import Runtime
-from mailraft.node.runtime.snapshot_frames import end_to_wire, pack_to_wire
+from mailraft.node.runtime.snapshot_frames import (
+    OmittedBodies,
+    add_omitted,
+    end_to_wire,
+    pack_to_wire,
+)
 from mailraft.wire.credentials import OWN_CONNECTION, AnyCredentials, open_channel
 
 log = logging.getLogger(__name__)
@@ -78,9 +82,9 @@ class _PackFeed:
     Unacknowledged packs are kept, so that an interrupted stream can resume.
     """
 
-    def __init__(self, source: SnapshotSource, omitted: Sequence[Position] = ()) -> None:
+    def __init__(self, source: SnapshotSource, omitted: OmittedBodies | None = None) -> None:
         self._source = source
-        self._omitted = omitted
+        self._omitted = omitted or {}
         self._packs: Iterator[SnapshotPack] = source.packs()
         # The packs that were read but not acknowledged.
         self._unacknowledged: deque[SnapshotPack] = deque()
@@ -139,8 +143,7 @@ class _PackFeed:
 
     def end(self) -> snapshot_pb2.SnapshotEnd:
         end = end_to_wire(self._source)
-        end.omitted_indexes.extend(index for index, _ in self._omitted)
-        end.omitted_ordinals.extend(ordinal for _, ordinal in self._omitted)
+        add_omitted(end, self._omitted)
         return end
 
 
@@ -172,7 +175,7 @@ class SnapshotSender:
         self._next_id = time.time_ns()
         self.metrics = SnapshotMetrics()
         # This returns the bodies that the local replica lacks, or None if a node may have one.
-        self.approve_snapshot: Callable[[GroupId, int], list[Position] | None] = lambda *_: []
+        self.approve_snapshot: Callable[[GroupId, int], OmittedBodies | None] = lambda *_: {}
 
     def enqueue(self, request: SnapshotRequest) -> None:
         """Queue a snapshot to be sent. Consensus receives SnapshotSent when the transfer ends."""

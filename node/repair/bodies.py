@@ -306,11 +306,13 @@ class BodyRepairer:
                 replaced = await self._accept(group, response.copies, batch.keys())
                 for position in replaced:
                     del batch[position]
-                supplied = {decode_position(each.position) for each in response.copies}
+                supplied = {decode_position(each.position): each.stored for each in response.copies}
                 for position in batch.keys() & set(wanted[: response.searched]):
-                    batch[position].record_search(
-                        node, time.monotonic(), is_mismatched=position in supplied
-                    )
+                    entry = batch[position]
+                    entry.record_search(node, time.monotonic(), supplied.get(position))
+                    if position in supplied:
+                        view = self._store.view(group)
+                        entry.later_parts = body_match.read_later_parts(view, position)
                 await self._throttle.pace(response.ByteSize())
                 if not (replaced or response.searched):
                     break
@@ -362,6 +364,7 @@ class BodyRepairer:
                 self.missing.remove(group, position)
                 self.repaired += 1
         if accepted:
+            self.missing.expire_rejections(group, accepted.keys())
             log.error(
                 "shard %d: %d damaged or missing bodies have been replaced, such as body %d-%d",
                 group,

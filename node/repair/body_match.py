@@ -30,6 +30,13 @@ def read_record(view: View, position: Position) -> record_pb2.BlobRecord | None:
     return record_pb2.BlobRecord.FromString(row)
 
 
+def read_later_parts(view: View, position: Position) -> tuple[Position, ...]:
+    """Return the other parts of the blob that begins with a body, which its check may need."""
+    record = read_record(view, position)
+    parts = record.parts[1:] if record is not None else []
+    return tuple((part.index, part.ordinal) for part in parts)
+
+
 def is_in_log(store: NodeStore, group: GroupId, position: Position) -> bool:
     """Return whether a body belongs to an entry of a replica's log. Raises LogCorruptError."""
     record = store.log(group).read_record(position[0])

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import hashlib
 import math
 import struct
+from collections.abc import Set
 from dataclasses import dataclass, field
 
 from mailraft.node.common.interfaces import GroupId
@@ -23,20 +25,21 @@ class MissingBody:
 
     # The time at which each node has last searched its stores without finding a copy.
     searched_s: dict[int, float] = field(default_factory=dict)
-    # In their last search, these nodes have supplied a copy that was not the wanted body.
-    mismatched_nodes: frozenset[int] = frozenset()
+    # The hash of the copy that each node has supplied in its last search, if that was another body.
+    rejected_sha256: dict[int, bytes] = field(default_factory=dict)
+    later_parts: tuple[Position, ...] = ()  # The check of a rejected copy may have lacked these.
     is_unreadable: bool = False  # The local copy may still be intact.
     is_hopeless: bool = False  # Every member of the shard has been searched.
     is_lost: bool = False  # In addition, the state refers to the body.
     due_s: float = 0.0
 
-    def record_search(self, node: int, time_s: float, *, is_mismatched: bool) -> None:
+    def record_search(self, node: int, time_s: float, rejected: bytes | None) -> None:
         """Record that a node has searched all its stores without finding the wanted body."""
         self.searched_s[node] = time_s
-        if is_mismatched:
-            self.mismatched_nodes |= {node}
-        elif node in self.mismatched_nodes:
-            self.mismatched_nodes -= {node}
+        if rejected is None:
+            self.rejected_sha256.pop(node, None)
+        else:
+            self.rejected_sha256[node] = hashlib.sha256(rejected).digest()
 
     def is_absent_from(self, node: int) -> bool:
         """Return whether a node has found no copy, in a search that has not expired."""
@@ -81,6 +84,13 @@ class MissingBodies:
             self._has_changed = True
             if not self.by_group[group]:
                 del self.by_group[group]
+
+    def expire_rejections(self, group: GroupId, repaired: Set[Position]) -> None:
+        """Have the rejected copies of a blob's first part fetched again if a later one is back."""
+        for entry in self.get(group).values():
+            if entry.later_parts and not repaired.isdisjoint(entry.later_parts):
+                for node in entry.rejected_sha256:
+                    entry.expire_search(node)
 
     def save(self) -> None:
         """Store the list. It becomes durable with the next flush, and before any later write."""

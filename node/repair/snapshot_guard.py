@@ -2,10 +2,13 @@
 
 The sender first searches the receiver for those bodies. The receiver may fetch one of them later,
 so the snapshot ends with their positions, and the receiver refuses it if it then has a copy.
+The exception is a copy that the sender has seen and rejected, such as the body of an entry that was
+never committed, because that copy would block every snapshot.
 """
 
 from __future__ import annotations
 
+import hashlib
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager
 from functools import partial
@@ -16,6 +19,7 @@ from mailraft.node.mailstore.cold.rows import Position
 from mailraft.node.repair.bodies import BodyRepairer
 from mailraft.node.repair.body_finder import read_now
 from mailraft.node.replica import disk_reads
+from mailraft.node.runtime.snapshot_frames import OmittedBodies
 
 POSITIONS_PER_READ = 512
 
@@ -29,7 +33,7 @@ class SnapshotGuard:
         # The earlier searches of these nodes have been expired, which must happen only once.
         self._receivers: set[tuple[GroupId, int]] = set()
 
-    def approve(self, group: GroupId, node: int) -> list[Position] | None:
+    def approve(self, group: GroupId, node: int) -> OmittedBodies | None:
         """Return the omitted bodies that a receiver must check, or None until it was searched."""
         if (group, node) not in self._receivers:
             self._receivers.add((group, node))
@@ -37,14 +41,11 @@ class SnapshotGuard:
         if not self._bodies.has_searched(group, node):
             return None
         self._receivers.remove((group, node))
-        # A receiver with a different body at a position would otherwise refuse every snapshot.
         entries = self._bodies.missing.get(group).items()
-        return [position for position, entry in entries if node not in entry.mismatched_nodes]
+        return {position: entry.rejected_sha256.get(node, b"") for position, entry in entries}
 
     @asynccontextmanager
-    async def check_omitted(
-        self, group: GroupId, omitted: Sequence[Position]
-    ) -> AsyncIterator[bool]:
+    async def check_omitted(self, group: GroupId, omitted: OmittedBodies) -> AsyncIterator[bool]:
         """Yield whether the local replica has one of the bodies that a received snapshot omits.
 
         No body is repaired within the block, so the result holds until the snapshot is installed.
@@ -60,14 +61,22 @@ class SnapshotGuard:
                 for position in omitted:
                     self._bodies.report(group, position)
 
-    async def _has_any(self, group: GroupId, positions: Sequence[Position]) -> bool:
+    async def _has_any(self, group: GroupId, omitted: OmittedBodies) -> bool:
         read = self._store.body_reader(group)
-        for start in range(0, len(positions), POSITIONS_PER_READ):
-            batch = positions[start : start + POSITIONS_PER_READ]
-            if await disk_reads.read(self._store.readers, partial(_is_any_intact, read, batch)):
+        entries = list(omitted.items())
+        for start in range(0, len(entries), POSITIONS_PER_READ):
+            batch = entries[start : start + POSITIONS_PER_READ]
+            if await disk_reads.read(self._store.readers, partial(_has_unseen_copy, read, batch)):
                 return True
         return False
 
 
-def _is_any_intact(read: Callable[[int, int], bytes | None], positions: Sequence[Position]) -> bool:
-    return any(isinstance(read_now(read, position), bytes) for position in positions)
+def _has_unseen_copy(
+    read: Callable[[int, int], bytes | None], entries: Sequence[tuple[Position, bytes]]
+) -> bool:
+    """Return whether a replica has an intact copy that the sender has not rejected."""
+    for position, rejected_sha256 in entries:
+        found = read_now(read, position)
+        if isinstance(found, bytes) and hashlib.sha256(found).digest() != rejected_sha256:
+            return True
+    return False

@@ -1,26 +1,39 @@
 """A peer that had no copy of a body can have the last one later, so its answer does not last."""
 
 import asyncio
+import hashlib
 from contextlib import closing
 from types import SimpleNamespace
 from unittest.mock import AsyncMock, Mock
 
 import pytest
-from tests.unit.node.test_body_match import BODY, OTHER_BODY, POSITION, build_copy, build_repairer
+from tests.unit.node.test_body_match import (
+    BODY,
+    MESSAGE,
+    OTHER_BODY,
+    POSITION,
+    SIZES,
+    build_copy,
+    build_repairer,
+)
 
 from engine_machines import GROUP, INITIAL_CONFIGURATION, REPLICA
-from mailraft.internal.v1 import repair_pb2
+from mailraft.internal.v1 import record_pb2, repair_pb2, snapshot_pb2
 from mailraft.node.common.interfaces import AppendEntries, Entry, EntryKind
 from mailraft.node.common.throttle import BackgroundBudget, Throttle
 from mailraft.node.engine import keys
+from mailraft.node.engine.snapshot import SnapshotDamagedError
 from mailraft.node.engine.store import NodeStore
-from mailraft.node.repair import bodies, snapshot_guard
+from mailraft.node.repair import bodies, body_match, snapshot_guard
+from mailraft.node.repair.peers import encode_position
 from mailraft.node.repair.snapshot_guard import SnapshotGuard
 from mailraft.node.repair.verification import ReplicaVerifier
+from mailraft.node.runtime.snapshot_frames import add_omitted, omitted_from_wire
 from three_nodes import wait_until
 
 NOTHING = repair_pb2.ReadBodiesResponse(searched=1)
 FOUND = repair_pb2.ReadBodiesResponse(searched=1, copies=[build_copy(BODY)])
+MISMATCH = repair_pb2.ReadBodiesResponse(searched=1, copies=[build_copy(OTHER_BODY)])
 SILENCE = None
 
 
@@ -52,6 +65,21 @@ class DamagedNode:
 
     def permits_snapshot(self):
         return self.guard.approve(GROUP, 2) is not None
+
+    async def end_snapshot(self, response):
+        """Return the last message of a snapshot for node 2, which has replied to a search."""
+        self.responses[2] = response
+        assert not self.permits_snapshot()
+        await self.run_round()
+        end = snapshot_pb2.SnapshotEnd()
+        add_omitted(end, self.guard.approve(GROUP, 2))
+        return end
+
+    async def refuses(self, end, stored):
+        """Return whether a receiver with this body refuses a snapshot."""
+        self.store.replace_body(GROUP, *POSITION, stored)
+        async with self.guard.check_omitted(GROUP, omitted_from_wire(end)) as has_copy:
+            return has_copy
 
     def permits_removal(self):
         self.repairer._list_members = lambda _: [3]
@@ -120,20 +148,72 @@ async def test_each_snapshot_needs_a_search_of_its_own(node):
         assert node.permits_snapshot()
 
 
-async def test_a_receiver_need_not_check_a_copy_that_was_rejected(node):
-    """Its entry at that position was never committed, so it would refuse every snapshot."""
-    other = repair_pb2.ReadBodiesResponse(searched=1, copies=[build_copy(OTHER_BODY)])
-    for response, omitted in [(NOTHING, [POSITION]), (other, []), (NOTHING, [POSITION])]:
-        node.responses[2] = response
-        assert not node.permits_snapshot()
-        await node.run_round()
-        assert node.guard.approve(GROUP, 2) == omitted
+async def test_a_receiver_gives_up_only_the_copy_that_was_rejected(node):
+    """Its entry at that position was never committed, but it may get the right body afterwards."""
+    end = await node.end_snapshot(MISMATCH)
+    assert not await node.refuses(end, OTHER_BODY)
+    assert await node.refuses(end, BODY)
+
+
+async def test_a_rejection_lasts_until_the_next_search(node):
+    """A receiver that has no copy in a later search must not give up any copy."""
+    await node.end_snapshot(MISMATCH)
+    end = await node.end_snapshot(NOTHING)
+    assert await node.refuses(end, OTHER_BODY)
+
+
+async def test_a_receiver_keeps_a_body_whose_copy_was_damaged_in_transit(node):
+    """The sender has rejected other bytes than those that the receiver has stored."""
+    damaged = build_copy(BODY[:-1])
+    end = await node.end_snapshot(repair_pb2.ReadBodiesResponse(searched=1, copies=[damaged]))
+    assert await node.refuses(end, BODY)
+
+
+async def test_a_first_part_is_fetched_again_once_it_can_be_checked(node, monkeypatch):
+    """Node 2 has not applied the blob, and sends one part in each response."""
+    first, later = (7, 0), (8, 0)
+    parts = [record_pb2.BlobPart(index=index, **SIZES) for index, _ in (first, later)]
+    records = {
+        first: record_pb2.BlobRecord(sha256=hashlib.sha256(2 * MESSAGE).digest(), parts=parts),
+        later: record_pb2.BlobRecord(sha256=hashlib.sha256(MESSAGE).digest(), **SIZES),
+    }
+
+    def respond(peer, _group, positions, _timeout_s):
+        copy = repair_pb2.FoundBody(position=encode_position(positions[0]), stored=BODY)
+        return repair_pb2.ReadBodiesResponse(searched=1, copies=[copy]) if peer == 2 else SILENCE
+
+    monkeypatch.setattr(body_match, "read_record", lambda _view, position: records.get(position))
+    node.read_bodies.side_effect = respond
+    node.repairer._replicas[GROUP].applied_index = later[0]
+    node.repairer._finder.get_configuration_version = lambda _: 1
+    node.repairer.missing.remove(GROUP, POSITION)
+    for position in records:
+        node.repairer.report(GROUP, position)
+    assert not node.permits_snapshot()
+    await node.run_round()
+    assert list(node.repairer.missing.get(GROUP)) == [first]
+    assert not node.permits_snapshot()
+    await node.run_round()
+    assert node.store.body(GROUP, *first) == BODY
+    assert node.permits_snapshot()
+
+
+@pytest.mark.parametrize("name", ["omitted_indexes", "omitted_ordinals", "rejected_sha256"])
+def test_no_omitted_body_is_skipped_because_a_list_is_short(name):
+    """A snapshot whose lists of omitted bodies differ in length is refused as damaged."""
+    omitted = {(7, 1): b"", POSITION: b"hash"}
+    end = snapshot_pb2.SnapshotEnd()
+    add_omitted(end, omitted)
+    assert omitted_from_wire(end) == omitted
+    del getattr(end, name)[-1]
+    with pytest.raises(SnapshotDamagedError, match="differ in length"):
+        omitted_from_wire(end)
 
 
 async def test_no_copy_is_stored_between_the_check_and_the_installation(node, monkeypatch):
     """A reader's copy waits, and the check finds it afterwards, even at the end of a long list."""
     monkeypatch.setattr(snapshot_guard, "POSITIONS_PER_READ", 2)
-    omitted = [(7, 0), (8, 0), (9, 0), POSITION]
+    omitted = dict.fromkeys([(7, 0), (8, 0), (9, 0), POSITION], b"")
     node.responses[2] = FOUND
     async with node.guard.check_omitted(GROUP, omitted) as has_copy:
         assert not has_copy
@@ -149,7 +229,7 @@ async def test_a_receiver_looks_for_the_omitted_bodies_at_once(node):
     """Its quarantine may have the last copy, and is released when it lacks no body."""
     node.repairer.missing.remove(GROUP, POSITION)
     assert node.repairer.has_searched(GROUP, 1)
-    async with node.guard.check_omitted(GROUP, [POSITION]):
+    async with node.guard.check_omitted(GROUP, {POSITION: b""}):
         pass
     assert not node.repairer.has_searched(GROUP, 1)
 

@@ -260,13 +260,16 @@ async def test_a_body_without_any_copy_is_reported_until_it_returns(nodes: Three
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("is_search_outdated", [False, True])
+@pytest.mark.parametrize(
+    ("is_search_outdated", "rejected"), [(False, None), (True, None), (True, b"another body")]
+)
 async def test_a_snapshot_does_not_replace_the_last_copy(
-    nodes: ThreeNodes, is_search_outdated: bool
+    nodes: ThreeNodes, is_search_outdated: bool, rejected: bytes | None
 ) -> None:
     """The only intact copy is on a node that was down, and that needs a snapshot.
 
     An outdated search stands for a node that has fetched its copy after the leader asked for it.
+    At that time, the node had either no body at that position, or one that the leader rejected.
     """
     await nodes.stop(3)
     await wait_until(lambda: nodes.leader != 0)
@@ -289,7 +292,7 @@ async def test_a_snapshot_does_not_replace_the_last_copy(
         if is_search_outdated:
             leader.snapshot_guard._receivers.add((SHARD, 3))
             for entry in leader.bodies.missing.get(SHARD).values():
-                entry.searched_s[3] = time.monotonic()
+                entry.record_search(3, time.monotonic(), rejected)
         await nodes.start(3)
         await wait_until(lambda: sender.failed + sender.sent > 0)
         assert (sender.sent_bytes > 0) == is_search_outdated

@@ -25,17 +25,17 @@ _sym_db = _symbol_database.Default()
 from mailraft.internal.v1 import raft_pb2 as mailraft_dot_internal_dot_v1_dot_raft__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n#mailraft/internal/v1/snapshot.proto\x12\x14mailraft.internal.v1\x1a\x1fmailraft/internal/v1/raft.proto\"\xbd\x01\n\x16InstallSnapshotRequest\x12\x34\n\x05offer\x18\x01 \x01(\x0b\x32#.mailraft.internal.v1.SnapshotOfferH\x00\x12\x32\n\x04pack\x18\x02 \x01(\x0b\x32\".mailraft.internal.v1.SnapshotPackH\x00\x12\x30\n\x03\x65nd\x18\x03 \x01(\x0b\x32!.mailraft.internal.v1.SnapshotEndH\x00\x42\x07\n\x05\x66rame\"\x8a\x01\n\x17InstallSnapshotResponse\x12\x12\n\npacks_held\x18\x01 \x01(\x04\x12\x36\n\x07verdict\x18\x02 \x01(\x0e\x32%.mailraft.internal.v1.SnapshotVerdict\x12\x0e\n\x06reason\x18\x03 \x01(\t\x12\x13\n\x0blacks_space\x18\x04 \x01(\x08\"\xa6\x02\n\rSnapshotOffer\x12\x12\n\ncluster_id\x18\x01 \x01(\t\x12\x11\n\tfrom_node\x18\x02 \x01(\r\x12\x0f\n\x07to_node\x18\x03 \x01(\r\x12\r\n\x05group\x18\x04 \x01(\r\x12\x14\n\x0c\x66rom_replica\x18\x05 \x01(\x04\x12\x12\n\nto_replica\x18\x06 \x01(\x04\x12\x0c\n\x04term\x18\x07 \x01(\x04\x12\r\n\x05index\x18\x08 \x01(\x04\x12\x12\n\nindex_term\x18\t \x01(\x04\x12\x0e\n\x06\x64igest\x18\n \x01(\x0c\x12:\n\rconfiguration\x18\x0b \x01(\x0b\x32#.mailraft.internal.v1.Configuration\x12\x13\n\x0bsnapshot_id\x18\x0c \x01(\x04\x12\x12\n\nsize_bytes\x18\r \x01(\x04\"\x85\x01\n\x0cSnapshotPack\x12\x0e\n\x06number\x18\x01 \x01(\x04\x12\x34\n\x06\x66\x61mily\x18\x02 \x01(\x0e\x32$.mailraft.internal.v1.SnapshotFamily\x12\x11\n\trow_count\x18\x03 \x01(\r\x12\x0c\n\x04rows\x18\x04 \x01(\x0c\x12\x0e\n\x06\x63rc32c\x18\x05 \x01(\x07\"w\n\x0bSnapshotEnd\x12\x12\n\npack_count\x18\x01 \x01(\x04\x12\x11\n\trow_count\x18\x02 \x01(\x04\x12\x0e\n\x06\x63rc32c\x18\x03 \x01(\x07\x12\x17\n\x0fomitted_indexes\x18\x04 \x03(\x04\x12\x18\n\x10omitted_ordinals\x18\x05 \x03(\r*l\n\x0fSnapshotVerdict\x12 \n\x1cSNAPSHOT_VERDICT_UNSPECIFIED\x10\x00\x12\x19\n\x15SNAPSHOT_VERDICT_DONE\x10\x01\x12\x1c\n\x18SNAPSHOT_VERDICT_REFUSED\x10\x02*f\n\x0eSnapshotFamily\x12\x1f\n\x1bSNAPSHOT_FAMILY_UNSPECIFIED\x10\x00\x12\x19\n\x15SNAPSHOT_FAMILY_STATE\x10\x01\x12\x18\n\x14SNAPSHOT_FAMILY_BODY\x10\x02\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n#mailraft/internal/v1/snapshot.proto\x12\x14mailraft.internal.v1\x1a\x1fmailraft/internal/v1/raft.proto\"\xbd\x01\n\x16InstallSnapshotRequest\x12\x34\n\x05offer\x18\x01 \x01(\x0b\x32#.mailraft.internal.v1.SnapshotOfferH\x00\x12\x32\n\x04pack\x18\x02 \x01(\x0b\x32\".mailraft.internal.v1.SnapshotPackH\x00\x12\x30\n\x03\x65nd\x18\x03 \x01(\x0b\x32!.mailraft.internal.v1.SnapshotEndH\x00\x42\x07\n\x05\x66rame\"\x8a\x01\n\x17InstallSnapshotResponse\x12\x12\n\npacks_held\x18\x01 \x01(\x04\x12\x36\n\x07verdict\x18\x02 \x01(\x0e\x32%.mailraft.internal.v1.SnapshotVerdict\x12\x0e\n\x06reason\x18\x03 \x01(\t\x12\x13\n\x0blacks_space\x18\x04 \x01(\x08\"\xa6\x02\n\rSnapshotOffer\x12\x12\n\ncluster_id\x18\x01 \x01(\t\x12\x11\n\tfrom_node\x18\x02 \x01(\r\x12\x0f\n\x07to_node\x18\x03 \x01(\r\x12\r\n\x05group\x18\x04 \x01(\r\x12\x14\n\x0c\x66rom_replica\x18\x05 \x01(\x04\x12\x12\n\nto_replica\x18\x06 \x01(\x04\x12\x0c\n\x04term\x18\x07 \x01(\x04\x12\r\n\x05index\x18\x08 \x01(\x04\x12\x12\n\nindex_term\x18\t \x01(\x04\x12\x0e\n\x06\x64igest\x18\n \x01(\x0c\x12:\n\rconfiguration\x18\x0b \x01(\x0b\x32#.mailraft.internal.v1.Configuration\x12\x13\n\x0bsnapshot_id\x18\x0c \x01(\x04\x12\x12\n\nsize_bytes\x18\r \x01(\x04\"\x85\x01\n\x0cSnapshotPack\x12\x0e\n\x06number\x18\x01 \x01(\x04\x12\x34\n\x06\x66\x61mily\x18\x02 \x01(\x0e\x32$.mailraft.internal.v1.SnapshotFamily\x12\x11\n\trow_count\x18\x03 \x01(\r\x12\x0c\n\x04rows\x18\x04 \x01(\x0c\x12\x0e\n\x06\x63rc32c\x18\x05 \x01(\x07\"\x90\x01\n\x0bSnapshotEnd\x12\x12\n\npack_count\x18\x01 \x01(\x04\x12\x11\n\trow_count\x18\x02 \x01(\x04\x12\x0e\n\x06\x63rc32c\x18\x03 \x01(\x07\x12\x17\n\x0fomitted_indexes\x18\x04 \x03(\x04\x12\x18\n\x10omitted_ordinals\x18\x05 \x03(\r\x12\x17\n\x0frejected_sha256\x18\x06 \x03(\x0c*l\n\x0fSnapshotVerdict\x12 \n\x1cSNAPSHOT_VERDICT_UNSPECIFIED\x10\x00\x12\x19\n\x15SNAPSHOT_VERDICT_DONE\x10\x01\x12\x1c\n\x18SNAPSHOT_VERDICT_REFUSED\x10\x02*f\n\x0eSnapshotFamily\x12\x1f\n\x1bSNAPSHOT_FAMILY_UNSPECIFIED\x10\x00\x12\x19\n\x15SNAPSHOT_FAMILY_STATE\x10\x01\x12\x18\n\x14SNAPSHOT_FAMILY_BODY\x10\x02\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'mailraft.internal.v1.snapshot_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
-  _globals['_SNAPSHOTVERDICT']._serialized_start=981
-  _globals['_SNAPSHOTVERDICT']._serialized_end=1089
-  _globals['_SNAPSHOTFAMILY']._serialized_start=1091
-  _globals['_SNAPSHOTFAMILY']._serialized_end=1193
+  _globals['_SNAPSHOTVERDICT']._serialized_start=1007
+  _globals['_SNAPSHOTVERDICT']._serialized_end=1115
+  _globals['_SNAPSHOTFAMILY']._serialized_start=1117
+  _globals['_SNAPSHOTFAMILY']._serialized_end=1219
   _globals['_INSTALLSNAPSHOTREQUEST']._serialized_start=95
   _globals['_INSTALLSNAPSHOTREQUEST']._serialized_end=284
   _globals['_INSTALLSNAPSHOTRESPONSE']._serialized_start=287
@@ -44,6 +44,6 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_SNAPSHOTOFFER']._serialized_end=722
   _globals['_SNAPSHOTPACK']._serialized_start=725
   _globals['_SNAPSHOTPACK']._serialized_end=858
-  _globals['_SNAPSHOTEND']._serialized_start=860
-  _globals['_SNAPSHOTEND']._serialized_end=979
+  _globals['_SNAPSHOTEND']._serialized_start=861
+  _globals['_SNAPSHOTEND']._serialized_end=1005
 # @@protoc_insertion_point(module_scope)

@@ -244,6 +244,7 @@ class SnapshotEnd(_message.Message):
     CRC32C_FIELD_NUMBER: _builtins.int
     OMITTED_INDEXES_FIELD_NUMBER: _builtins.int
     OMITTED_ORDINALS_FIELD_NUMBER: _builtins.int
+    REJECTED_SHA256_FIELD_NUMBER: _builtins.int
     pack_count: _builtins.int
     row_count: _builtins.int
     crc32c: _builtins.int
@@ -256,6 +257,12 @@ class SnapshotEnd(_message.Message):
 
     @_builtins.property
     def omitted_ordinals(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
+    @_builtins.property
+    def rejected_sha256(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
+        """For each of those positions, the SHA-256 hash of the receiver's copy if the sender has rejected
+        it as another body, and otherwise an empty value. That copy does not block the snapshot.
+        """
+
     def __init__(
         self,
         *,
@@ -264,10 +271,11 @@ class SnapshotEnd(_message.Message):
         crc32c: _builtins.int = ...,
         omitted_indexes: _abc.Iterable[_builtins.int] | None = ...,
         omitted_ordinals: _abc.Iterable[_builtins.int] | None = ...,
+        rejected_sha256: _abc.Iterable[_builtins.bytes] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["crc32c", b"crc32c", "omitted_indexes", b"omitted_indexes", "omitted_ordinals", b"omitted_ordinals", "pack_count", b"pack_count", "row_count", b"row_count"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["crc32c", b"crc32c", "omitted_indexes", b"omitted_indexes", "omitted_ordinals", b"omitted_ordinals", "pack_count", b"pack_count", "rejected_sha256", b"rejected_sha256", "row_count", b"row_count"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
