@@ -22,6 +22,8 @@ from mailraft.v1 import (
     common_pb2,
     delivery_pb2,
     error_pb2,
+    login_pb2,
+    login_pb2_grpc,
     mailbox_pb2,
     tunnel_pb2,
     tunnel_pb2_grpc,
@@ -30,6 +32,7 @@ from mailraft.wire import errors, limits, metadata
 from mailraft.wire.server import access
 from plain_caller import DEADLINE_S, PlainCaller, connect
 from plain_stubs import ClusterStubs, RpcRejection, decode_rpc_error, decode_status
+from waiting import wait_until
 
 pytestmark = [pytest.mark.timeout(300), pytest.mark.asyncio(loop_scope="module")]
 
@@ -51,6 +54,14 @@ async def expect_rejection(call: Awaitable[object]) -> RpcRejection:
     assert raised.value.details() == rejection.message
     assert raised.value.trailing_metadata()[errors.REASON_KEY] == rejection.reason
     return rejection
+
+
+async def has_name_pointers(caller: PlainCaller) -> bool:
+    """Return whether the shards of all accounts have completed their round of name pointers."""
+    logins = login_pb2_grpc.LoginServiceStub(caller.channel)
+    requests = [login_pb2.LookUpNameRequest(account_id=each) for each in ACCOUNTS]
+    responses = [await logins.LookUpName(each, timeout=DEADLINE_S) for each in requests]
+    return all(each.complete for each in responses)
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
@@ -162,6 +173,8 @@ async def test_forwarding_gives_no_rights(cluster: LocalCluster) -> None:
 )
 async def test_a_large_delivery_is_stored_once(callers: list[PlainCaller], size_bytes: int) -> None:
     """Each recipient has its own result, and a retry at another server stores nothing."""
+    # A new cluster writes its name pointers in the background, which would add to the log below.
+    await wait_until(lambda: has_name_pointers(callers[0]), DEADLINE_S)
     small = await callers[0].deliver(make_mail(200), *ACCOUNTS)
     to = list(
         {each.served.shard: name for name, each in zip(ACCOUNTS, small, strict=True)}.values()
