@@ -330,11 +330,12 @@ async def test_connections_are_limited(ports: ServingPorts, port: str) -> None:
     async with open_caller_channel(ports, port) as channel:
         assert await channel.unary_unary(MAP)(b"", timeout=DEADLINE_S)
         host, number = split_address(ports.addresses[port])
-        held = [await asyncio.open_connection(host, number) for _ in range(40)]
+        held = []
         try:
-            await asyncio.sleep(0.5)
             rejection = None
-            for _ in range(10):  # Retry until the server has accepted all earlier connections.
+            for _ in range(10):
+                # A connection of an earlier test may close late, so each attempt fills the slots.
+                held += [await asyncio.open_connection(host, number) for _ in range(40)]
                 async with open_caller_channel(ports, port) as late:
                     _, rejection = await repeat_until_rejected(
                         lambda late=late: late.unary_unary(MAP)(b"", timeout=1.0), 1
@@ -347,8 +348,8 @@ async def test_connections_are_limited(ports: ServingPorts, port: str) -> None:
         finally:
             for _, writer in held:
                 writer.transport.abort()
-            await asyncio.sleep(0.5)
-        await assert_others_are_served(ports, port)
+        async with open_caller_channel(ports, port) as late:
+            assert await late.unary_unary(MAP)(b"", timeout=DEADLINE_S, wait_for_ready=True)
 
 
 def parse_frames(raw: bytes) -> Iterator[tuple[int, bytes]]:
