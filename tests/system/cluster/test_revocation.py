@@ -24,6 +24,7 @@ from mailraft.cluster.local.cluster import LocalCluster, LocalOptions
 from mailraft.cluster.ops.certs import authority, revocation_file
 from mailraft.wire.credentials import Credentials
 from mailraft.wire.server.access import Role
+from meta_log import wait_for_meta_log
 from peer_ports import encode_hello, greet, wait_until_cut_off, wait_until_framed
 
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("processes"), pytest.mark.timeout(240)]
@@ -133,6 +134,7 @@ async def test_a_forced_recovery_keeps_the_revocations(cluster: LocalCluster) ->
     assert certs is not None
     authority.issue(certs, "webmail", Role.SERVICE)
     leaked = Credentials(certs, "webmail")
+    await wait_for_meta_log(cluster)
     cluster.kill(3)
     options = commands.build_connection_options(cluster)
     result = await commands.run_json("certs", "revoke", "webmail", *options)

@@ -19,6 +19,7 @@ from mailraft.cluster.ops.operator import AdminClient
 from mailraft.node.common.interfaces import get_node_number
 from mailraft.v1 import cluster_pb2
 from mailraft.wire import errors
+from meta_log import wait_for_meta_log
 from runbook import Rehearsal
 from simulated_host import POSTCONF
 
@@ -109,6 +110,7 @@ async def start_site(directory: Path, options: LocalOptions) -> AsyncIterator[Ru
 async def site(tmp_path: Path) -> AsyncIterator[RunbookSite]:
     """Yield the rehearsal environment for three nodes, a router and two shards."""
     async with start_site(tmp_path, LocalOptions(nodes=3, shards=2)) as started:
+        await wait_for_meta_log(started.cluster)
         yield started
 
 
