@@ -37,7 +37,7 @@ class SigningKey(NamedTuple):
 
     id: object
     algorithm: str
-    key: Any
+    key: jwt.PyJWK
 
 
 def build_discovery_url(issuer: str) -> str:
@@ -195,8 +195,8 @@ def _parse_key(member: object, algorithms: Sequence[str]) -> Iterator[SigningKey
         if member.get("alg", algorithm) != algorithm:
             continue
         try:
-            key = jwt.PyJWK(member, algorithm).key
+            key = jwt.PyJWK(member, algorithm)
         except (jwt.PyJWTError, ValueError, TypeError, KeyError):
             continue
-        if member["kty"] != "RSA" or key.key_size >= RSA_KEY_MIN_BITS:
+        if member["kty"] != "RSA" or key.key.key_size >= RSA_KEY_MIN_BITS:
             yield SigningKey(member.get("kid"), algorithm, key)

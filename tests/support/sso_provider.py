@@ -19,6 +19,7 @@ from aiohttp.test_utils import RawTestServer
 from cryptography.hazmat.primitives.asymmetric import ec
 from jwt.algorithms import ECAlgorithm
 
+from jwt_keys import bind_key
 from mailraft.gateway.auth.logins import LoginOptions
 from mailraft.gateway.auth.oauth import OAuthAuthenticator, OAuthOptions
 from mailraft.web.core.openid import OpenIdClient
@@ -105,7 +106,7 @@ class ScriptedSsoProvider:
         expected = asked.get("code_challenge"), asked.get("redirect_uri")
         if (challenge, form["redirect_uri"]) != expected:
             return web.json_response({"error": "invalid_grant"}, status=400)
-        id_token = jwt.encode(claims, self.signing_key, "ES256", {"kid": "1"})
+        id_token = jwt.encode(claims, bind_key(self.signing_key, "ES256"), "ES256", {"kid": "1"})
         tokens = {"id_token": id_token, "access_token": "opaque", "token_type": "Bearer"}
         return web.json_response(tokens | self.token_response)
 

@@ -17,6 +17,7 @@ from cryptography.hazmat.primitives.asymmetric import ec, ed25519, rsa
 from jwt.algorithms import ECAlgorithm, OKPAlgorithm, RSAAlgorithm
 
 from jmap_site import run_jmap_site
+from jwt_keys import bind_key
 from login_gateway import PROTOCOLS, run_login_gateway
 from login_settings import build_backend
 from mailraft.client import errors
@@ -66,7 +67,8 @@ class ScriptedProvider:
         claims = {"iss": self.issuer, "aud": "mail", "exp": time.time() + 600}
         claims |= {"email": ALICE.name, "email_verified": True, **changes}
         present = {name: value for name, value in claims.items() if value is not None}
-        return jwt.encode(present, key, algorithm, {"kid": kid} if kid else None)
+        header = {"kid": kid} if kid else None
+        return jwt.encode(present, bind_key(key, algorithm), algorithm, header)
 
     async def log_in(self, token):
         return await self.backend.authenticate(AuthenticationRequest("", token))

@@ -27,6 +27,7 @@ from jmap_site import (
     make_message,
     run_jmap_site,
 )
+from jwt_keys import bind_key
 from mailraft.accounts.domains.table import DomainTable
 from mailraft.accounts.renaming.account import rename_account
 from mailraft.client import PutDocument
@@ -160,7 +161,8 @@ async def test_a_verified_subscription_gets_encrypted_and_signed_pushes(site, se
     assert signer == key
     point = base64.urlsafe_b64decode(key + "=")
     public_key = ec.EllipticCurvePublicKey.from_encoded_point(ec.SECP256R1(), point)
-    signed = jwt.decode(token, public_key, ["ES256"], audience=services[0].origin)
+    bound_key = bind_key(public_key, "ES256")
+    signed = jwt.decode(token, bound_key, ["ES256"], audience=services[0].origin)
     assert signed["sub"] == "mailto:postmaster@mx"
     assert await user.update(KIND, created["id"], {"types": ["Mailbox"]}) == "ok"
     await user.create("Mailbox", {"name": "New"})
