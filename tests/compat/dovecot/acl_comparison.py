@@ -94,7 +94,7 @@ class AclComparison:
                 rights = []
                 if facts[0] != facts[1]:
                     rights = await self._read_rights(step.user, dovecot, f"{selection} {command}")
-                self._compare(place, command, rights, *facts)
+                self._compare(place, command, rights, *facts, has_messages=has_messages)
                 if any(each["status",] != "OK" for each in facts):
                     break
                 if command.startswith(("SELECT", "EXAMINE")):
@@ -130,14 +130,21 @@ class AclComparison:
             await imap.execute("STORE * -FLAGS (\\Deleted)")
 
     def _compare(
-        self, place: str, command: str, rights: list[str], mailraft: Facts, dovecot: Facts
+        self,
+        place: str,
+        command: str,
+        rights: list[str],
+        mailraft: Facts,
+        dovecot: Facts,
+        *,
+        has_messages: bool,
     ) -> None:
         # When the status differs, the remaining facts differ only as a consequence.
         keys = mailraft | dovecot if mailraft["status",] == dovecot["status",] else [("status",)]
         self.report.commands += 1
         self.report.checks += len(keys)
         for key in keys:
-            mismatch = Mismatch(command, False, key, mailraft, dovecot, rights)
+            mismatch = Mismatch(command, False, key, mailraft, dovecot, rights, not has_messages)
             if mismatch.mailraft == mismatch.dovecot:
                 continue
             difference = find_intended_difference(mismatch, (*DIVERGING, *INTENDED))

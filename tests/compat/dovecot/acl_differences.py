@@ -25,6 +25,13 @@ def _is_refused_write(mismatch: Mismatch) -> bool:
     return all(_lacks(mismatch, right) for word, right in words.items() if word in mismatch.command)
 
 
+def _has_missing_target(mismatch: Mismatch) -> bool:
+    if mismatch.verb not in ("COPY", "MOVE") or mismatch.values != ("NO", "OK"):
+        return False
+    is_missing = ("TRYCREATE",) in mismatch.mailraft_facts and not mismatch.rights[-1]
+    return is_missing and mismatch.is_selection_empty
+
+
 INTENDED = (
     Difference(
         "SETACL rejects a user who does not exist",
@@ -103,6 +110,11 @@ INTENDED = (
             and entry.mailraft == ABSENT
             and (bool(entry.rights[-1]) or (entry.verb == "MOVE" and _lacks(entry, "te")))
         ),
+    ),
+    Difference(
+        "COPY and MOVE need an existing target even if there is no message",
+        "RFC 9051 section 6.4.7 requires TRYCREATE. Dovecot may not notice a missing shared one.",
+        _has_missing_target,
     ),
     Difference(
         "PERMANENTFLAGS is repeated at other times",

@@ -26,6 +26,7 @@ class Mismatch:
     dovecot_facts: Facts
     # These are the user's rights in Dovecot on any selected mailbox, and then on each named one.
     rights: Sequence[str] = ()
+    is_selection_empty: bool = False
 
     @property
     def mailraft(self) -> Any:
