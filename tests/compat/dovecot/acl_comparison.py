@@ -102,6 +102,8 @@ class AclComparison:
                 elif command.startswith(("UID COPY", "UID MOVE")) and has_messages:
                     await self._undelete_copy(step.user, command.split()[-1])
         await mailraft.execute("UNSELECT")
+        if step.commands[0].startswith("RENAME"):
+            self._reference.remove_acl_lists()
 
     async def _read_rights(self, user: str, imap: StrictImapClient, command: str) -> list[str]:
         """Return the user's rights on each mailbox that a command names, or "" if it is missing."""

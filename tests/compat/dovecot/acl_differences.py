@@ -64,6 +64,11 @@ INTENDED = (
         None,
     ),
     Difference(
+        "LIST shows a shared mailbox at once after it was renamed",
+        "Dovecot keeps the old name in dovecot-acl-list, so acl_comparison.py deletes that cache.",
+        None,
+    ),
+    Difference(
         "GETACL always includes the owner",
         "Dovecot shows the owner's default rights only to the owner.",
         lambda entry: (

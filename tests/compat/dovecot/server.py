@@ -51,6 +51,11 @@ class Dovecot:
             await asyncio.sleep(0.1)
         return False
 
+    def remove_acl_lists(self) -> None:
+        """Delete the caches of the mailboxes that others may list, which Dovecot then rebuilds."""
+        for path in (self._directory / "mail").rglob("dovecot-acl-list"):
+            path.unlink()
+
     def remove_user(self, name: str) -> None:
         """Delete the mail of a user, so that a long run does not fill the disk."""
         shutil.rmtree(self._directory / "mail" / name, ignore_errors=True)
