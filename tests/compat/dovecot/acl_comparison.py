@@ -101,7 +101,9 @@ class AclComparison:
                     selection, has_messages = command, bool(facts[0]["EXISTS",])
                 elif command.startswith(("UID COPY", "UID MOVE")) and has_messages:
                     await self._undelete_copy(step.user, command.split()[-1])
-        await mailraft.execute("UNSELECT")
+        # Without a selection, the command is invalid, and 21 of those would end the connection.
+        if selection:
+            await mailraft.execute("UNSELECT")
         if step.commands[0].startswith("RENAME"):
             self._reference.remove_acl_lists()
 

@@ -25,11 +25,10 @@ def _is_refused_write(mismatch: Mismatch) -> bool:
     return all(_lacks(mismatch, right) for word, right in words.items() if word in mismatch.command)
 
 
-def _has_missing_target(mismatch: Mismatch) -> bool:
+def _has_unusable_target(mismatch: Mismatch) -> bool:
     if mismatch.verb not in ("COPY", "MOVE") or mismatch.values != ("NO", "OK"):
         return False
-    is_missing = ("TRYCREATE",) in mismatch.mailraft_facts and not mismatch.rights[-1]
-    return is_missing and mismatch.is_selection_empty
+    return mismatch.is_selection_empty and "i" not in mismatch.rights[-1]
 
 
 INTENDED = (
@@ -117,9 +116,9 @@ INTENDED = (
         ),
     ),
     Difference(
-        "COPY and MOVE need an existing target even if there is no message",
-        "RFC 9051 section 6.4.7 requires TRYCREATE. Dovecot may not notice a missing shared one.",
-        _has_missing_target,
+        "COPY and MOVE need a target with the right i even if there is no message",
+        "RFC 4314 section 4 requires that right. Without a message, Dovecot may not check it.",
+        _has_unusable_target,
     ),
     Difference(
         "PERMANENTFLAGS is repeated at other times",
