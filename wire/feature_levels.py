@@ -43,7 +43,7 @@ from google.protobuf.message import Message
 
 from mailraft.wire import errors
 
-LEVEL = 8  # This is the highest level that this release supports.
+LEVEL = 9  # This is the highest level that this release supports.
 FIRST = 1  # This level applies where none is recorded.
 # Nodes know the cluster's undelete window, and commands carry it.
 UNDELETE_WINDOW = 2
@@ -183,7 +183,17 @@ TARGET_POINTERS = 8
 DIVERGENCE_POINTS = 8
 # This table maps each feature level to the release that introduced it.
 VERSIONS = MappingProxyType(
-    {1: "0.2.0", 2: "0.3.0", 3: "0.4.0", 4: "0.5.0", 5: "0.6.0", 6: "0.7.0", 7: "0.8.0", 8: "1.0.0"}
+    {
+        1: "0.2.0",
+        2: "0.3.0",
+        3: "0.4.0",
+        4: "0.5.0",
+        5: "0.6.0",
+        6: "0.7.0",
+        7: "0.8.0",
+        8: "1.0.0",
+        9: "1.1.0",
+    }
 )
 
 # A node sends its feature level under this key in the response to a Hello.

@@ -38,7 +38,15 @@ class UpgradedNodesCluster(VersionedCluster):
 
 @pytest.mark.parametrize(
     ("version", "level"),
-    [("0.4.0", 3), ("0.5.0", 4), ("0.6.0", 5), ("0.7.0", 6), ("0.8.0", 7), ("current", 4)],
+    [
+        ("0.4.0", 3),
+        ("0.5.0", 4),
+        ("0.6.0", 5),
+        ("0.7.0", 6),
+        ("0.8.0", 7),
+        ("1.0.0", 8),
+        ("current", 4),
+    ],
 )
 async def test_no_call_fails_during_a_split(tmp_path: Path, version: str, level: int) -> None:
     """Every delivery succeeds once, IDLE reports it, and a stale client lists all accounts."""

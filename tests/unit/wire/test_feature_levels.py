@@ -136,8 +136,8 @@ def test_a_feature_level_is_enabled_once_and_never_decreases() -> None:
 def test_replica_stops_at_an_unsupported_level() -> None:
     """A replica does not apply a command that enables a feature level above its own."""
     meta = MetaDriver(build_old_map())
-    with pytest.raises(UnknownFormatError, match="supports only up to level 8"):
-        meta.run(enable_level=meta_pb2.EnableLevel(feature_level=9))
+    with pytest.raises(UnknownFormatError, match="supports only up to level 9"):
+        meta.run(enable_level=meta_pb2.EnableLevel(feature_level=10))
 
 
 def test_a_new_cluster_begins_at_the_level_of_its_version() -> None:
@@ -210,7 +210,7 @@ def test_finalizing_the_current_level_succeeds() -> None:
     )
     assert choose_level(make_observation(), 0) == feature_levels.LEVEL
     with pytest.raises(errors.FeatureNotEnabledError):
-        choose_level(build_level_1_cluster(9, 9, 9), 9)
+        choose_level(build_level_1_cluster(10, 10, 10), 10)
 
 
 def test_status_reports_levels_and_outdated_nodes() -> None:
@@ -332,12 +332,12 @@ def test_map_with_a_higher_level_is_rejected(tmp_path: Path) -> None:
     newer.CopyFrom(later)
     newer.feature_level, newer.epoch = feature_levels.LEVEL + 1, 9
     with pytest.raises(
-        TooOldError, match="feature level 9, but this version supports only up to level 8"
+        TooOldError, match="feature level 10, but this version supports only up to level 9"
     ):
         maps.install(newer)
     assert maps.epoch == later.epoch
     mapfile.save(tmp_path / "map.json", newer)
-    with pytest.raises(TooOldError, match="this version supports only up to level 8"):
+    with pytest.raises(TooOldError, match="this version supports only up to level 9"):
         mapfile.load(tmp_path / "map.json")
 
 
@@ -362,14 +362,14 @@ async def test_a_node_below_the_level_gets_no_stream(tmp_path: Path) -> None:
     try:
         address = nodes.map.nodes[0].address
         hello = raft_pb2.Hello(
-            cluster_id=nodes.map.cluster_id, from_node=2, to_node=1, session=7, feature_level=8
+            cluster_id=nodes.map.cluster_id, from_node=2, to_node=1, session=7, feature_level=9
         )
-        assert feature_levels.told_in((await _exchange(address, hello)).items()) == 8  # type: ignore[arg-type]
+        assert feature_levels.told_in((await _exchange(address, hello)).items()) == 9  # type: ignore[arg-type]
         hello.ClearField("feature_level")
         with pytest.raises(grpc.aio.AioRpcError) as rejection:
             await _exchange(address, hello)
         assert rejection.value.code() == grpc.StatusCode.FAILED_PRECONDITION
-        assert "node 2 supports only 1: it needs 1.0.0" in (rejection.value.details() or "")
+        assert "node 2 supports only 1: it needs 1.1.0" in (rejection.value.details() or "")
     finally:
         await nodes.stop(1)
 

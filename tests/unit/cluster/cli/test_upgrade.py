@@ -20,12 +20,12 @@ SERVER = ("--server", "127.0.0.1:1", "--insecure")
 
 
 class FakeCluster:
-    """A fake admin client for a cluster at feature level 7, which uses the real upgrade rules."""
+    """A fake admin client for a cluster at feature level 8, which uses the real upgrade rules."""
 
     def __init__(self, *levels: int) -> None:
         self.observation = make_observation()
         self.set_levels(*levels)
-        self.observation.map.feature_level = 7
+        self.observation.map.feature_level = 8
         self.led_by_old = False
 
     def set_levels(self, *levels: int) -> None:
@@ -64,7 +64,7 @@ class FakeCluster:
 @pytest.fixture
 def fake(monkeypatch: pytest.MonkeyPatch) -> FakeCluster:
     """Return the fake cluster that every command connects to. Node n3 is not upgraded yet."""
-    cluster = FakeCluster(8, 8, 7)
+    cluster = FakeCluster(9, 9, 8)
     # No server listens.
     monkeypatch.setattr("mailraft.cluster.cli.reachability.check", lambda *_: None)
     monkeypatch.setattr("mailraft.cluster.ops.operator.AdminClient", cluster)
@@ -88,22 +88,22 @@ def test_finishing_an_upgrade(fake: FakeCluster) -> None:
     """`upgrade status` names the next step, and finalize succeeds only once all nodes are
     upgraded.
     """
-    before = "feature_level=7 versions: 1.0.0 on 2, 0.8.0 on 1; next: upgrade n3 to 1.0.0 or newer"
+    before = "feature_level=8 versions: 1.1.0 on 2, 1.0.0 on 1; next: upgrade n3 to 1.1.0 or newer"
     assert first_line("upgrade", "status") == before
     result = run("upgrade", "finalize", "--yes")
     assert result.exit_code == ExitCode.FAILED
-    assert "too old: n3 (0.8.0, level 7) (FEATURE_NOT_ENABLED)" in result.stderr
-    fake.set_levels(8, 8, 8)
+    assert "too old: n3 (1.0.0, level 8) (FEATURE_NOT_ENABLED)" in result.stderr
+    fake.set_levels(9, 9, 9)
     assert first_line("upgrade", "status").endswith(
-        "next: mailraft upgrade finalize: enables feature level 8"
+        "next: mailraft upgrade finalize: enables feature level 9"
     )
-    assert first_line("upgrade", "finalize", "--dry-run") == "dry run: feature level 7→8"
-    assert fake.observation.map.feature_level == 7
+    assert first_line("upgrade", "finalize", "--dry-run") == "dry run: feature level 8→9"
+    assert fake.observation.map.feature_level == 8
     result = run("upgrade", "finalize")
-    assert (result.exit_code, fake.observation.map.feature_level) == (ExitCode.USAGE, 7)
+    assert (result.exit_code, fake.observation.map.feature_level) == (ExitCode.USAGE, 8)
     assert "add --yes" in result.stderr
-    assert first_line("upgrade", "finalize", "--yes") == "feature level 7→8"
-    assert first_line("upgrade", "finalize") == "feature level 8→8"
+    assert first_line("upgrade", "finalize", "--yes") == "feature level 8→9"
+    assert first_line("upgrade", "finalize") == "feature level 9→9"
     assert first_line("upgrade", "status").endswith("; nothing to do")
 
 
@@ -120,14 +120,14 @@ def test_mixed_versions_are_an_unfinished_upgrade(fake: FakeCluster) -> None:
     """Nodes on different versions count as an unfinished upgrade, even at the same feature
     level.
     """
-    fake.set_levels(8, 8, 8)
-    fake.observation.map.nodes[2].version = "0.8.1"
+    fake.set_levels(9, 9, 9)
+    fake.observation.map.nodes[2].version = "1.0.1"
     assert first_line("upgrade", "status").endswith("next: upgrade all nodes to the same version")
 
 
 def test_an_unreachable_node_blocks_finalize(fake: FakeCluster) -> None:
     """An unreachable node is the next thing to fix, because its feature level must be checked."""
-    fake.set_levels(8, 8, 8)
+    fake.set_levels(9, 9, 9)
     fake.observation = with_silent_node(fake.observation, 3)
     assert "next: n3 is unreachable" in first_line("upgrade", "status")
 
@@ -137,15 +137,15 @@ def test_a_downgrade_is_possible_until_finalize(fake: FakeCluster) -> None:
     replicas.
     """
     assert first_line("downgrade", "validate") == (
-        "possible, one node at a time, to 0.8.0 or newer: feature level 7"
+        "possible, one node at a time, to 1.0.0 or newer: feature level 8"
     )
     healthy, fake.observation = fake.observation, with_silent_node(fake.observation, 2)
     result = run("downgrade", "validate")
     assert result.exit_code == ExitCode.FAILED
     assert "not possible: n2 is unreachable; 3 shards have too few live replicas" in result.stdout
     fake.observation = healthy
-    healthy.map.feature_level = 8
+    healthy.map.feature_level = 9
     result = run("downgrade", "validate", "-o", "json")
     assert result.exit_code == ExitCode.FAILED
     [reason] = json.loads(result.stdout)["reasons"]
-    assert "no version before 1.0.0 supports it" in reason
+    assert "no version before 1.1.0 supports it" in reason
