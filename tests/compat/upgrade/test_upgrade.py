@@ -33,7 +33,7 @@ from mailraft.accounts.addresses.resolver import AddressResolver
 from mailraft.client import AsyncClient, MailboxRole
 from mailraft.cluster.local.cluster import LocalOptions
 from mailraft.cluster.ops.operator import AdminClient
-from mailraft.v1 import admin_pb2, cluster_pb2, cluster_pb2_grpc
+from mailraft.v1 import cluster_pb2, cluster_pb2_grpc
 from mailraft.v1.mailbox_pb2 import Retention
 from mailraft.wire import errors, feature_levels
 from mailraft.wire.credentials import open_channel
@@ -99,17 +99,8 @@ async def assert_replicas_healthy(operator: AdminClient) -> None:
     await wait_until(is_fully_replicated, COMPLETE_DEADLINE_S)
     await asyncio.sleep(DIGEST_COMPARISON_S)
     status = await operator.status()
-    versions = {each.node.id: each.node.version for each in status.nodes}
-    alarms = [each for each in status.alarms if each.id.startswith("replica-")]
-    replica_alarms = [each for each in alarms if not is_false_alarm(each, versions)]
+    replica_alarms = [each for each in status.alarms if each.id.startswith("replica-")]
     assert not replica_alarms, replica_alarms
-
-
-def is_false_alarm(alarm: admin_pb2.Alarm, versions: dict[int, str]) -> bool:
-    """Return whether a node of 0.8.0 reports a table that its own compaction has just replaced."""
-    is_old = versions.get(alarm.node_id) == "0.8.0"
-    is_unreadable = alarm.id.startswith("replica-unreadable/")
-    return is_old and is_unreadable and ".sst: No such file" in alarm.message
 
 
 async def test_rolling_upgrade_and_rollback(
