@@ -1,4 +1,4 @@
-"""Rehearse a day of cluster operations under load (28 minutes).
+"""Rehearse a day of cluster operations under load (at most 28 minutes).
 
 The cluster starts with three nodes and a router. Two nodes join, one is drained and decommissioned,
 and one is killed and replaced. Then all nodes move into zones, and every process is restarted.
