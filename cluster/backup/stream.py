@@ -63,6 +63,7 @@ FORCED = (
     "a shard had a forced recovery; the data that it lost is archived up to this point: "
     "mailraft restore account ACCOUNT --before-recovery"
 )
+_AWAITS_BACKUP = "the shard's log cannot be archived until a base backup succeeds"
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,7 +73,7 @@ class ArchiveProgress:
     entries: int
     stored_bytes: int
     behind_s: float  # The lag of the furthest-behind shard; infinite if one was never read.
-    failed: dict[int, str]  # The error of each shard that could not be read.
+    failed: dict[int, str]  # For each shard whose new mail is not restorable, the reason.
 
 
 @dataclass(slots=True)
@@ -323,7 +324,9 @@ class LogArchiver:
         self._buffered_bytes = 0
         self._last_write_s = time.monotonic()
         self._archived_s |= self._read_s
-        failed = dict.fromkeys(self._gap_ends, GAP) | self._failed
+        failed = dict.fromkeys(self._gap_ends, GAP)
+        failed |= dict.fromkeys(self._stalled | self._forced, _AWAITS_BACKUP)
+        failed |= self._failed
         self.on_progress(ArchiveProgress(count, stored, self._compute_lag_s(), failed))
 
     async def _confirm_and_flush(self, *, force_head: bool = False) -> None:

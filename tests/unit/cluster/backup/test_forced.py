@@ -21,6 +21,7 @@ from mailraft.cluster.backup.restoring.base_backups import NotArchivedError
 from mailraft.cluster.backup.restoring.replay import reconstruct_shard
 from mailraft.cluster.backup.stream import BEGIN, FORCED, LogArchiver
 from mailraft.cluster.backup.verify import verify
+from mailraft.wire import errors
 
 OLD, NEW = list(range(1, 9)), [1, 2, 3, 4, 5, *range(101, 109)]
 
@@ -148,6 +149,29 @@ async def test_a_stream_keeps_both_histories(
     prune(scenario.store, CLUSTER, 1)
     assert restore_subjects(scenario.store, tmp_path) == NEW
     assert restore_subjects(scenario.store, tmp_path, 105) == [*range(1, 6), *range(101, 106)]
+
+
+async def test_a_forced_shard_is_reported_until_a_backup_succeeds(
+    scenario: RecoveryScenario,
+) -> None:
+    """The progress report names the shard, although its log can be read."""
+
+    async def fail_backup() -> BackupManifest:
+        raise errors.UnavailableError("the shard has no quorum")
+
+    scenario.old.create("alice")
+    scenario.deliver(*OLD)
+    stream = await scenario.stream()
+    reports = []
+    stream.on_progress = reports.append
+    stream.take_backup = fail_backup
+    scenario.force()
+    await stream.step()
+    assert list(reports[-1].failed) == [GROUP]
+    stream.take_backup = scenario.take_backup
+    await stream.step()
+    await stream.step()
+    assert reports[-1].failed == {}
 
 
 def test_backups_with_equal_times_are_ordered_by_log_position(
