@@ -6,10 +6,12 @@ directory and take several minutes. QUICK=1 only checks that the benchmark works
 
 from __future__ import annotations
 
+import os
 import sys
 from importlib import import_module
 
 from bench import replaced
+from mailraft.wire import feature_levels
 
 BENCHES = {
     "cold": ("cold.run", "move 5 GB of mail to SeaweedFS, with kills (about 30 minutes)"),
@@ -47,6 +49,8 @@ BENCHES = {
 
 def main() -> int:
     name, *options = sys.argv[1:] or ["--help"]
+    # The figures describe the next release, with all its formats.
+    os.environ.setdefault(feature_levels.OPEN_LEVEL_VARIABLE, "1")
     if name in BENCHES:
         bench, _ = BENCHES[name]
         return int(import_module(f"bench.{bench}").main(options))

@@ -18,7 +18,11 @@ import recorded_costs
 import repeated_timeouts
 from long_test_turns import LongTestTurns
 from mailraft.node.services import reparse
+from mailraft.wire import feature_levels
 from suite_parts import SuitePart
+
+# The tests cover the formats of the next release. A fixture would come too late for constants.
+os.environ.setdefault(feature_levels.OPEN_LEVEL_VARIABLE, "1")
 
 MODELS = re.compile(r"tests/(sim|contract)/(?!security/)")
 # Beside the processes of another suite's cluster, a test may get only this share of a core.

@@ -3,10 +3,14 @@
 It checks new records, new RPCs between nodes, and new fields and enum values in anything that is
 stored, logged or sent between nodes. Each must be listed in feature_levels.GATED with its level, or
 in UNGATED with the reason why it needs none (docs/upgrade.md).
+
+It also reports each change of a closed level, because running clusters have already enabled those.
 """
 
+import ast
+import subprocess
 import sys
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
@@ -17,8 +21,13 @@ from google.protobuf.descriptor_pb2 import (
 )
 
 import protos
+import releases
+from mailraft.wire import feature_levels
 from mailraft.wire.feature_levels import GATED, UNGATED
 
+SOURCE = "wire/feature_levels.py"
+# These constants of SOURCE describe the levels themselves, and do not gate a feature.
+BOUNDS = {"FIRST", "LEVEL", "RELEASED_LEVEL", "EMPTY_LEVEL"}
 INTERNAL = "mailraft.internal.v1"
 # Every message in these files is sent between nodes, as a Raft frame or in a snapshot.
 STREAMS = ("mailraft/internal/v1/raft.proto", "mailraft/internal/v1/snapshot.proto")
@@ -90,8 +99,69 @@ def find_additions(before: ProtoIndex, now: ProtoIndex) -> Iterator[str]:
             yield from (f"{name}.{each.name}" for each in values if each.name not in known)
 
 
+def parse_gates(source: str) -> dict[str, int]:
+    """Return the level of each constant and each entry of GATED in a version of SOURCE."""
+    levels: dict[str, int] = {}
+
+    def record(name: str, value: ast.expr) -> None:
+        if isinstance(value, ast.Constant) and isinstance(value.value, int):
+            levels[name] = value.value
+        elif isinstance(value, ast.Name) and value.id in levels:
+            levels[name] = levels[value.id]
+
+    for statement in ast.parse(source).body:
+        match statement:
+            case ast.AnnAssign(
+                target=ast.Name(id="GATED"), value=ast.Call(args=[ast.Dict() as table])
+            ):
+                for key, value in zip(table.keys, table.values, strict=True):
+                    assert key is not None, "GATED must list its entries one by one"
+                    record(ast.literal_eval(key), value)
+            case ast.Assign(targets=[ast.Name(id=name)], value=value):
+                record(name, value)
+            case ast.AnnAssign(target=ast.Name(id=name), value=ast.expr() as value):
+                record(name, value)
+    return {name: level for name, level in levels.items() if name not in BOUNDS}
+
+
+def find_level_changes(
+    before: Mapping[str, int], now: Mapping[str, int], closed_level: int
+) -> Iterator[str]:
+    """Yield a message for each gate that was added to a closed level or has left its level."""
+    for name, level in now.items():
+        if name in before and level != before[name]:
+            yield f"{name} was released at feature level {before[name]}, and must stay there"
+        elif name not in before and not closed_level < level <= feature_levels.LEVEL:
+            yield (
+                f"{name} is new, but feature level {level} is not open: use level "
+                f"{closed_level + 1}, which needs a row in VERSIONS"
+            )
+
+
+def find_level_of_releases(versions: Iterable[str]) -> int:
+    """Return the highest feature level that any of the given releases has introduced."""
+    released = set(versions)
+    return max(level for level, version in feature_levels.VERSIONS.items() if version in released)
+
+
+def check_closed_levels() -> Iterator[str]:
+    """Yield a message for each difference between the closed levels and their releases."""
+    marked = releases.parse_releases(releases.CHANGELOG.read_text("utf-8"))
+    released_level = find_level_of_releases(each.version for each in marked)
+    if released_level != feature_levels.RELEASED_LEVEL:
+        yield f"RELEASED_LEVEL must be {released_level}, as the releases in CHANGELOG.md show"
+    # The commit that makes a release has no hash yet, and is compared with the release before it.
+    recorded = [each for each in marked if each.commit]
+    closed_level = find_level_of_releases(each.version for each in recorded)
+    closed_level = max(closed_level, feature_levels.EMPTY_LEVEL)
+    command = ["git", "-C", str(protos.ROOT), "show", f"{recorded[0].commit}:{SOURCE}"]
+    before = parse_gates(subprocess.check_output(command, text=True))
+    now = parse_gates((protos.ROOT / SOURCE).read_text("utf-8")) | dict(GATED)
+    yield from find_level_changes(before, now, closed_level)
+
+
 def main() -> int:
-    """Print each addition that is neither gated nor exempted, and return 1 if there is any."""
+    """Print each addition that lacks an open level, and return 1 if there is any."""
     with TemporaryDirectory() as directory:
         version, compiled = protos.compile_last_release(Path(directory))
         if compiled is None:
@@ -102,9 +172,12 @@ def main() -> int:
         )
     missing = sorted(set(find_additions(before, now)) - GATED.keys() - UNGATED.keys())
     for name in missing:
-        print(f"{name} is new since {version}: add it to wire/feature_levels.py, either to")
+        print(f"{name} is new since {version}: add it to {SOURCE}, either to")
         print("  GATED with its feature level, or to UNGATED with the reason why it needs none")
-    return 1 if missing else 0
+    problems = list(check_closed_levels())
+    for problem in problems:
+        print(f"{SOURCE}: {problem}")
+    return 1 if missing or problems else 0
 
 
 if __name__ == "__main__":

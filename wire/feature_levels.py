@@ -5,6 +5,10 @@ map. A level is enabled after all nodes run a release that supports it. Until th
 a command that needs the level, so a downgrade to the previous release remains possible. See
 docs/upgrade.md and docs/design/cluster.md.
 
+A release closes its level, which never changes again. The level of the next release is open, so two
+development versions may support different parts of it. They enable it only if the environment
+variable MAILRAFT_ENABLE_OPEN_LEVEL is 1, as it is in the tests.
+
 A node handles unknown data from a newer release as follows:
 
 - A command in the Raft log: the node stops the affected replica.
@@ -35,6 +39,7 @@ These alternatives were rejected:
 from __future__ import annotations
 
 import functools
+import os
 from collections.abc import Iterable, Mapping
 from types import MappingProxyType
 
@@ -43,7 +48,28 @@ from google.protobuf.message import Message
 
 from mailraft.wire import errors
 
-LEVEL = 9  # This is the highest level that this release supports.
+# This table maps each feature level to the version that introduced it.
+VERSIONS = MappingProxyType(
+    {
+        1: "0.2.0",
+        2: "0.3.0",
+        3: "0.4.0",
+        4: "0.5.0",
+        5: "0.6.0",
+        6: "0.7.0",
+        7: "0.8.0",
+        8: "1.0.0",
+        9: "1.1.0.dev0",
+        10: "1.1.0",
+    }
+)
+LEVEL = max(VERSIONS)  # This is the highest level that this version supports.
+RELEASED_LEVEL = 8  # This is the level of the newest release in CHANGELOG.md.
+# An early development version enabled this level in its clusters, so nothing may be added to it.
+EMPTY_LEVEL = 9
+CLOSED_LEVEL = max(RELEASED_LEVEL, EMPTY_LEVEL)  # New formats need a higher level than this one.
+OPEN_LEVEL_VARIABLE = "MAILRAFT_ENABLE_OPEN_LEVEL"
+
 FIRST = 1  # This level applies where none is recorded.
 # Nodes know the cluster's undelete window, and commands carry it.
 UNDELETE_WINDOW = 2
@@ -181,20 +207,6 @@ SHARE_POINTERS = 8
 TARGET_POINTERS = 8
 # A forced recovery records how much of each account has survived it.
 DIVERGENCE_POINTS = 8
-# This table maps each feature level to the release that introduced it.
-VERSIONS = MappingProxyType(
-    {
-        1: "0.2.0",
-        2: "0.3.0",
-        3: "0.4.0",
-        4: "0.5.0",
-        5: "0.6.0",
-        6: "0.7.0",
-        7: "0.8.0",
-        8: "1.0.0",
-        9: "1.1.0",
-    }
-)
 
 # A node sends its feature level under this key in the response to a Hello.
 _METADATA_KEY = "mailraft-feature-level"
@@ -570,20 +582,36 @@ UNGATED: Mapping[str, str] = MappingProxyType(
 )
 
 
+def get_allowed_level() -> int:
+    """Return the highest level to which this process agrees to raise a cluster."""
+    return LEVEL if os.environ.get(OPEN_LEVEL_VARIABLE) == "1" else CLOSED_LEVEL
+
+
+def get_default_level() -> int:
+    """Return the level of a new cluster, which is also the level that completes an upgrade."""
+    return skip_empty_level(get_allowed_level())
+
+
+def skip_empty_level(level: int) -> int:
+    """Return the lowest level with the same features as `level`, which permits more downgrades."""
+    return level - 1 if level == EMPTY_LEVEL else level
+
+
 def get_required_level(command: Message, names: Iterable[str] = ()) -> int:
     """Return the lowest feature level at which every replica supports a command.
 
     `names` lists the full names of fields that the command refers to by name, as an update mask
     does.
     """
-    return max((_compute_message_level(command), *(GATED.get(name, FIRST) for name in names)))
+    return max(_compute_message_level(command, FIRST), _get_level_of_names(names))
 
 
 def check(command: object, enabled: int, names: Iterable[str] = ()) -> None:
     """Raise FeatureNotEnabledError if a command needs a higher feature level than `enabled`."""
     if enabled >= LEVEL or not isinstance(command, Message):
         return
-    require(get_required_level(command, names), enabled)
+    needed = max(_compute_message_level(command, enabled), _get_level_of_names(names))
+    require(needed, enabled)
 
 
 def require(needed: int, enabled: int) -> None:
@@ -607,15 +635,20 @@ def get_first_release(level: int) -> str:
     return VERSIONS.get(level, f"the version with feature level {level}")
 
 
-def _compute_message_level(message: Message) -> int:
-    if not _may_contain_gated(message.DESCRIPTOR):
-        return FIRST
-    level = FIRST
+def _get_level_of_names(names: Iterable[str]) -> int:
+    return max((GATED.get(name, FIRST) for name in names), default=FIRST)
+
+
+def _compute_message_level(message: Message, floor: int) -> int:
+    """Return the level that a message needs, or `floor` if that is higher."""
+    if not _may_contain_gated(message.DESCRIPTOR, floor):
+        return floor
+    level = floor
     for field, value in message.ListFields():
         level = max(level, GATED.get(field.full_name, FIRST))
         values = value if field.is_repeated else (value,)
         if field.message_type is not None:
-            level = max(level, *map(_compute_message_level, values), FIRST)
+            level = max(level, *(_compute_message_level(each, floor) for each in values), FIRST)
         elif field.enum_type is not None:
             level = max(level, *(_get_enum_level(field.enum_type, each) for each in values), FIRST)
     return level
@@ -627,18 +660,18 @@ def _get_enum_level(kind: EnumDescriptor, number: int) -> int:
 
 
 @functools.cache
-def _may_contain_gated(kind: Descriptor) -> bool:
-    """Return whether a message type can contain a gated field, so that others need no scan."""
+def _may_contain_gated(kind: Descriptor, floor: int) -> bool:
+    """Return whether a type can contain a field above level `floor`. Others need no scan."""
     return any(
-        field.full_name in GATED
-        or (field.enum_type is not None and _has_gated_values(field.enum_type))
+        GATED.get(field.full_name, FIRST) > floor
+        or (field.enum_type is not None and _has_gated_values(field.enum_type, floor))
         for each in reachable(kind)
         for field in each.fields
     )
 
 
-def _has_gated_values(kind: EnumDescriptor) -> bool:
-    return any(f"{kind.full_name}.{value.name}" in GATED for value in kind.values)
+def _has_gated_values(kind: EnumDescriptor, floor: int) -> bool:
+    return any(_get_enum_level(kind, value.number) > floor for value in kind.values)
 
 
 def reachable(kind: Descriptor) -> list[Descriptor]:

@@ -16,7 +16,7 @@ def get_enabled_level(observed: ClusterObservation) -> int:
 
 def choose_level(observed: ClusterObservation, requested: int) -> int:
     """Return the feature level to enable: `requested`, or if that is 0, the highest that all nodes
-    support.
+    support. An open level must also be allowed on every node.
 
     Returns the current level if there is nothing to raise. All nodes that were not removed must
     support the level, which includes every replica of the meta group. Raises QuorumUnavailableError
@@ -25,6 +25,7 @@ def choose_level(observed: ClusterObservation, requested: int) -> int:
     current = get_enabled_level(observed)
     if requested and requested <= current:
         return current
+    _reject_open_level(requested)
     members = [each for each in observed.map.nodes if each.state != cluster_pb2.NODE_STATE_REMOVED]
     unreachable = [each.name for each in members if not observed.is_reachable(each.id)]
     if unreachable:
@@ -33,18 +34,27 @@ def choose_level(observed: ClusterObservation, requested: int) -> int:
             "level or be removed from the cluster"
         )
     levels = [(each, observed.reports[each.id].feature_level) for each in members]
-    common = min(level for _, level in levels)
+    common = feature_levels.skip_empty_level(min(level for _, level in levels))
     # If no level was requested and none can be raised, report the nodes that block this version's
     # level.
     target_level = requested or max(common, current)
     if not requested and target_level == current:
-        target_level = max(current, feature_levels.LEVEL)
+        target_level = max(current, feature_levels.get_default_level())
     _reject_old_nodes(levels, target_level, observed)
     if target_level > feature_levels.LEVEL:
         raise errors.FeatureNotEnabledError(
             f"the leader of the meta group supports only feature level {feature_levels.LEVEL}"
         )
     return target_level
+
+
+def _reject_open_level(level: int) -> None:
+    if feature_levels.get_allowed_level() < level <= feature_levels.LEVEL:
+        raise errors.FeatureNotEnabledError(
+            f"feature level {level} is still in development: wait for release "
+            f"{feature_levels.get_first_release(level)}, or start every node of a test cluster "
+            f"with {feature_levels.OPEN_LEVEL_VARIABLE}=1"
+        )
 
 
 def _reject_old_nodes(

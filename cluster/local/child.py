@@ -19,6 +19,7 @@ from pathlib import Path
 
 from mailraft.cluster.errors import NotReadyError
 from mailraft.common import file_status, private_files
+from mailraft.wire.feature_levels import OPEN_LEVEL_VARIABLE
 
 # A log that is larger than this is rotated when its process starts.
 LOG_MAX_BYTES = 16 * 1024 * 1024
@@ -28,6 +29,10 @@ TAIL_BYTES = 4_096
 ORPHAN_GRACE_S = 10.0
 # A child does not inherit variables with this prefix, so that only its own settings apply.
 ENV_PREFIX = "MAILRAFT_"
+
+
+def _is_inherited(variable: str) -> bool:
+    return variable == OPEN_LEVEL_VARIABLE or not variable.startswith(ENV_PREFIX)
 
 
 class ChildProcess:
@@ -62,9 +67,7 @@ class ChildProcess:
         self._release()
         if file_status.exists(self.log_path) and self.log_path.stat().st_size > LOG_MAX_BYTES:
             self.log_path.replace(self.log_path.with_name(self.log_path.name + ".1"))
-        environment = {
-            name: value for name, value in os.environ.items() if not name.startswith(ENV_PREFIX)
-        }
+        environment = {name: value for name, value in os.environ.items() if _is_inherited(name)}
         environment |= {ENV_PREFIX + name.upper(): value for name, value in self.settings.items()}
         with open(self.log_path, "ab", opener=private_files.opener) as log:
             self._process = subprocess.Popen(

@@ -34,9 +34,9 @@ def summarize_versions(cluster: ClusterStatus) -> str:
 def describe_next_step(cluster: ClusterStatus) -> str:
     """Describe the next step of an upgrade, or return "" if nothing remains to be done."""
     level = get_enabled_level(cluster)
-    levels = [get_supported_level(each) for each in cluster.nodes]
-    highest = max((each for each in levels if each), default=None)
-    if highest is None:
+    levels = [get_supported_level(each) or 0 for each in cluster.nodes]
+    highest = feature_levels.skip_empty_level(max(levels, default=0))
+    if not highest:
         return (
             "upgrade the other nodes: the leader of the meta group is too old to support "
             "feature levels"

@@ -62,7 +62,7 @@ def iter_next_steps(
             "the new nodes receive replicas as soon as they run; `mailraft job list --open` shows "
             "the progress"
         )
-    if plans[0].cluster_map.feature_level < feature_levels.LEVEL:
+    if plans[0].cluster_map.feature_level < feature_levels.get_default_level():
         is_due = status is not None and not any(
             _is_outdated(each, status, version) for each in plans
         )

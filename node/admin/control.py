@@ -99,7 +99,8 @@ class ControlService(control_pb2_grpc.ControlServiceServicer):
         report = control_pb2.ReportResponse(
             node_id=self._view.node,
             version=self._version,
-            feature_level=feature_levels.LEVEL,
+            # The leader may run a later version, which must not take an open level for complete.
+            feature_level=max(feature_levels.get_allowed_level(), self._view.feature_level),
             epoch=self._view.epoch,
             replicas_version=self._reports.version,
             disk_used_bytes=self._used_bytes,

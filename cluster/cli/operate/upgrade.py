@@ -58,6 +58,11 @@ async def status(session: CommandSession) -> None:
         for each in cluster.nodes
     ]
     session.print_table(("NODE", "VERSION", "MAX LEVEL", "REACHABLE"), rows)
+    if feature_levels.CLOSED_LEVEL < enabled <= feature_levels.LEVEL:
+        session.warn(
+            f"feature level {enabled} is still in development, so this cluster is fit only for "
+            "tests: its nodes may diverge when they run different commits"
+        )
 
 
 @app.command()

@@ -44,7 +44,7 @@ def make(
     ranges.
 
     With fewer than three hosts, each host holds a replica of every shard. The map enables this
-    version's feature level, because all nodes of a new cluster run this version or a newer one.
+    version's default level, because all nodes of a new cluster run this version or a newer one.
     Without a number of shards, the cluster gets one per full node, and splits them as it grows.
     Raises MapFileError.
     """
@@ -69,7 +69,7 @@ def make(
         cluster_map.slots.add(first_slot=first, last_slot=last, shard=shard)
         cluster_map.shards.add(id=shard, replicas=placement[shard], configuration_version=1)
     add_meta(cluster_map)
-    cluster_map.feature_level = feature_levels.LEVEL
+    cluster_map.feature_level = feature_levels.get_default_level()
     if auto_split:
         cluster_map.policy.auto_split = True
     check(cluster_map)

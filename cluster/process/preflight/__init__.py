@@ -35,11 +35,14 @@ from mailraft.cluster.process.settings import (
 from mailraft.cluster.process.settings.gateway.tls import TlsSettings
 from mailraft.common import file_status
 from mailraft.v1 import cluster_pb2
+from mailraft.wire import feature_levels
 from mailraft.wire.credentials import AnyCredentials, Credentials
 from mailraft.wire.server.access import Role
 
 # MAILRAFT_* variables that configure the CLI rather than a server process.
 CLI_VARIABLES = {"server", "certs", "cluster", "require_encryption", "trusted_volumes"}
+# Every process reads this variable. It is not a setting, because a file would outlast the test.
+_OPEN_LEVEL_NAME = feature_levels.OPEN_LEVEL_VARIABLE.removeprefix(ENV_PREFIX).lower()
 
 
 def check(settings: ProcessSettings) -> None:
@@ -152,12 +155,11 @@ def list_mail_certificates(settings: TlsSettings) -> list[tuple[Path, Path]]:
 
 def collect_warnings(settings: ProcessSettings) -> list[str]:
     """Return warnings about settings that allow the process to start but are probably mistakes."""
+    known_names = {*type(settings).model_fields, *CLI_VARIABLES, _OPEN_LEVEL_NAME}
     warnings = [
         f"the environment variable {ENV_PREFIX}{name.upper()} is not a setting of this "
         "process and is ignored"
-        for name in sorted(
-            list_environment_names() - type(settings).model_fields.keys() - CLI_VARIABLES
-        )
+        for name in sorted(list_environment_names() - known_names)
     ]
     if isinstance(settings, GatewaySettings):
         warnings += settings.list_warnings()

@@ -314,7 +314,7 @@ async def test_node_cannot_be_downgraded_after_finalize(
         with load.history.fault():
             await wait_for_log_text(
                 child.log_path,
-                f"install the version with feature level {PREVIOUS_FEATURE_LEVEL + 1}",
+                f"install the version with feature level {feature_levels.LEVEL}",
             )
             await wait_until(make_exit_predicate(child), REJECTION_DEADLINE_S)
             assert child.exit_status == 1

@@ -19,8 +19,8 @@ from mailraft.v1 import job_pb2
 from mailraft.wire import feature_levels
 
 TREE_PYTHON = Path(sys.executable)
-# the last release's feature level; each release adds one
-PREVIOUS_FEATURE_LEVEL = feature_levels.LEVEL - 1
+# This is the last release's feature level, because each release adds one.
+PREVIOUS_FEATURE_LEVEL = feature_levels.skip_empty_level(feature_levels.LEVEL - 1)
 JOB_DEADLINE_S = 30.0
 READY_DEADLINE_S = 30.0
 LEADERS_DEADLINE_S = 15.0

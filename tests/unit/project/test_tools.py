@@ -5,6 +5,7 @@ import pytest
 from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 
+import feature_gates
 import lock_entries
 import releases
 from releases import PENDING, Release
@@ -130,3 +131,26 @@ def test_the_real_install_is_complete() -> None:
         for each in requirements:
             if each.marker is None or each.marker.evaluate({"extra": ""}):
                 assert canonicalize_name(each.name) in names, f"{name} needs {each}"
+
+
+def test_closed_feature_levels_cannot_change():
+    """A constant or a field that is new at a closed level, or that has moved, fails the lint."""
+    source = """
+LEVEL = {level}
+OLD = {old}
+{addition}
+GATED: Mapping[str, int] = MappingProxyType({{"a.B.old": OLD, {entry}}})
+"""
+    before = feature_gates.parse_gates(source.format(level=8, old=8, addition="", entry=""))
+
+    def list_reported(old=8, addition="", entry=""):
+        text = source.format(level=10, old=old, addition=addition, entry=entry)
+        problems = feature_gates.find_level_changes(before, feature_gates.parse_gates(text), 9)
+        return [each.split()[0] for each in problems]
+
+    assert list_reported(addition="NEW = 10", entry='"a.B.new": NEW') == []
+    assert list_reported(addition="NEW = 9") == ["NEW"]
+    assert list_reported(addition="NEW: Final = OLD") == ["NEW"]
+    assert list_reported(addition="NEW = 1000") == ["NEW"]
+    assert list_reported(entry='"a.B.new": OLD') == ["a.B.new"]
+    assert list_reported(old=10) == ["OLD", "a.B.old"]

@@ -26,13 +26,20 @@ from mailraft.cluster.control.topology import mapfile
 from mailraft.cluster.control.topology.maps import FILE_NAME, ClusterMaps
 from mailraft.cluster.control.upgrades import choose_level
 from mailraft.cluster.errors import TooOldError
-from mailraft.internal.v1 import meta_pb2, peer_service_pb2_grpc, raft_pb2
+from mailraft.internal.v1 import (
+    control_pb2,
+    control_pb2_grpc,
+    meta_pb2,
+    peer_service_pb2_grpc,
+    raft_pb2,
+)
 from mailraft.node.engine.errors import UnknownRecordFormatError as UnknownFolderError
 from mailraft.node.engine.store import NodeStore
 from mailraft.node.mailstore.errors import UnknownFormatError
 from mailraft.node.services.base import HandlerCall
 from mailraft.v1 import admin_pb2, cluster_pb2, common_pb2
 from mailraft.wire import errors, feature_levels
+from mailraft.wire.feature_levels import LEVEL
 from meta_driver import MetaDriver, get_rejection_reason, make_initial_map
 from observed_cluster import make_observation, with_silent_node
 from three_nodes import ThreeNodes, wait_until
@@ -86,6 +93,17 @@ def test_command_is_rejected_below_its_level() -> None:
     feature_levels.check(admit, 2)
 
 
+def test_each_level_rejects_exactly_the_commands_above_it() -> None:
+    """The check skips the types that have nothing above the level, but no others."""
+    command = meta_pb2.MetaCommand(admit_node={"node": {"witness": True}})
+    for level in feature_levels.VERSIONS:
+        is_enabled = level >= feature_levels.WITNESSES
+        with (
+            contextlib.nullcontext() if is_enabled else pytest.raises(errors.FeatureNotEnabledError)
+        ):
+            feature_levels.check(command, level)
+
+
 def test_lease_cannot_become_the_default_while_old_nodes_may_run() -> None:
     """A node of 0.4.0 would reject every read without a level if the default were LEASE."""
     command = meta_pb2.MetaCommand()
@@ -136,15 +154,15 @@ def test_a_feature_level_is_enabled_once_and_never_decreases() -> None:
 def test_replica_stops_at_an_unsupported_level() -> None:
     """A replica does not apply a command that enables a feature level above its own."""
     meta = MetaDriver(build_old_map())
-    with pytest.raises(UnknownFormatError, match="supports only up to level 9"):
-        meta.run(enable_level=meta_pb2.EnableLevel(feature_level=10))
+    with pytest.raises(UnknownFormatError, match=f"supports only up to level {LEVEL}"):
+        meta.run(enable_level=meta_pb2.EnableLevel(feature_level=LEVEL + 1))
 
 
 def test_a_new_cluster_begins_at_the_level_of_its_version() -> None:
     """A new cluster starts at this release's feature level, and a map from 0.2.0 stays at level
     1.
     """
-    assert MetaDriver(make_initial_map()).map.feature_level == feature_levels.LEVEL
+    assert MetaDriver(make_initial_map()).map.feature_level == LEVEL
     assert MetaDriver(build_old_map()).head.feature_level == 0
 
 
@@ -189,7 +207,7 @@ def test_a_node_that_is_too_old_is_named(requested_level: int) -> None:
     with pytest.raises(
         errors.FeatureNotEnabledError, match=r"n1 \(0\.2\.0, level 1\), n3"
     ) as result:
-        choose_level(build_level_1_cluster(1, feature_levels.LEVEL, 1), requested_level)
+        choose_level(build_level_1_cluster(1, LEVEL, 1), requested_level)
     assert "n2" not in result.value.message
 
 
@@ -204,13 +222,56 @@ def test_unreachable_node_blocks_finalizing() -> None:
 
 def test_finalizing_the_current_level_succeeds() -> None:
     """Finalizing can be repeated even while a node is down, but not above this release's level."""
-    assert (
-        choose_level(with_silent_node(make_observation(), 3), feature_levels.LEVEL)
-        == feature_levels.LEVEL
-    )
-    assert choose_level(make_observation(), 0) == feature_levels.LEVEL
+    assert choose_level(with_silent_node(make_observation(), 3), LEVEL) == LEVEL
+    assert choose_level(make_observation(), 0) == LEVEL
     with pytest.raises(errors.FeatureNotEnabledError):
-        choose_level(build_level_1_cluster(10, 10, 10), 10)
+        choose_level(build_level_1_cluster(LEVEL + 1, LEVEL + 1, LEVEL + 1), LEVEL + 1)
+
+
+@pytest.fixture
+def development_version(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Act as a user's installation of a version that has level 10 open."""
+    monkeypatch.setattr(feature_levels, "LEVEL", 10)
+    monkeypatch.setattr(feature_levels, "CLOSED_LEVEL", 9)
+    monkeypatch.delenv(feature_levels.OPEN_LEVEL_VARIABLE)
+
+
+@pytest.mark.usefixtures("development_version")
+@pytest.mark.parametrize(("value", "level"), [(None, 8), ("", 8), ("0", 8), ("1", 10)])
+def test_only_the_variable_gives_a_new_cluster_the_open_level(monkeypatch, value, level) -> None:
+    """A new cluster avoids the open level, and the empty one that would prevent a downgrade."""
+    if value is not None:
+        monkeypatch.setenv(feature_levels.OPEN_LEVEL_VARIABLE, value)
+    assert make_initial_map().feature_level == level
+
+
+@pytest.mark.usefixtures("development_version")
+@pytest.mark.parametrize(("current", "finalized"), [(7, 8), (8, 8), (9, 9)])
+@pytest.mark.parametrize("levels", [(9, 9, 9), (9, 10, 10)])
+def test_development_version_finalizes_only_closed_levels(current, finalized, levels) -> None:
+    """Finalization ends at the released level, and accepts the empty level only by its number."""
+    cluster = build_level_1_cluster(*levels)
+    cluster.map.feature_level = current
+    assert choose_level(cluster, 0) == finalized
+    assert choose_level(cluster, 9) == 9
+    with pytest.raises(errors.FeatureNotEnabledError, match="MAILRAFT_ENABLE_OPEN_LEVEL=1"):
+        choose_level(cluster, 10)
+
+
+@pytest.mark.usefixtures("development_version")
+@pytest.mark.parametrize(("enabled", "reported"), [(8, 9), (9, 9), (10, 10)])
+async def test_node_reports_an_open_level_only_if_it_is_enabled(tmp_path, enabled, reported):
+    """No leader can raise the node to the open level, but a cluster that has it keeps running."""
+    nodes = ThreeNodes(tmp_path)
+    nodes.map.feature_level = enabled
+    await nodes.start(1)
+    try:
+        async with grpc.aio.insecure_channel(nodes.map.nodes[0].address) as channel:
+            stub = control_pb2_grpc.ControlServiceStub(channel)
+            report = await stub.Report(control_pb2.ReportRequest())
+    finally:
+        await nodes.stop(1)
+    assert report.feature_level == reported
 
 
 def test_status_reports_levels_and_outdated_nodes() -> None:
@@ -218,13 +279,13 @@ def test_status_reports_levels_and_outdated_nodes() -> None:
     cluster's.
     """
     cluster = make_observation()
-    assert build_overview(cluster).feature_level == feature_levels.LEVEL
+    assert build_overview(cluster).feature_level == LEVEL
     cluster.reports[2].feature_level, cluster.reports[2].version = 1, "0.2.0"
     result = build_overview(cluster)
     assert [each.feature_level for each in result.nodes] == [
-        feature_levels.LEVEL,
+        LEVEL,
         1,
-        feature_levels.LEVEL,
+        LEVEL,
     ]
     assert [each.id for each in result.alarms] == ["node-too-old/2"]
 
@@ -305,14 +366,14 @@ async def test_node_records_the_level_in_its_data_directory(tmp_path: Path) -> N
     await nodes.start(1)
     effective = nodes.running[1].cluster.feature_level
     await nodes.stop(1)
-    assert (recorded, effective) == (feature_levels.LEVEL, feature_levels.LEVEL)
+    assert (recorded, effective) == (LEVEL, LEVEL)
 
 
 def test_saved_map_is_readable_by_the_previous_release(tmp_path: Path) -> None:
     """The saved cluster map omits the feature level, since older releases reject unknown fields."""
     file = tmp_path / FILE_NAME
     maps = ClusterMaps(make_initial_map(), 1, file=file)
-    assert maps.feature_level == feature_levels.LEVEL
+    assert maps.feature_level == LEVEL
     maps.mark_adopted()
     maps.save_adopted()
     assert "feature_level" not in file.read_text("utf-8")
@@ -330,14 +391,14 @@ def test_map_with_a_higher_level_is_rejected(tmp_path: Path) -> None:
     maps = ClusterMaps(later, 1)
     newer = cluster_pb2.ClusterMap()
     newer.CopyFrom(later)
-    newer.feature_level, newer.epoch = feature_levels.LEVEL + 1, 9
+    newer.feature_level, newer.epoch = LEVEL + 1, 9
     with pytest.raises(
-        TooOldError, match="feature level 10, but this version supports only up to level 9"
+        TooOldError, match=f"level {LEVEL + 1}, but this version supports only up to level {LEVEL}"
     ):
         maps.install(newer)
     assert maps.epoch == later.epoch
     mapfile.save(tmp_path / "map.json", newer)
-    with pytest.raises(TooOldError, match="this version supports only up to level 9"):
+    with pytest.raises(TooOldError, match=f"this version supports only up to level {LEVEL}"):
         mapfile.load(tmp_path / "map.json")
 
 
@@ -362,14 +423,15 @@ async def test_a_node_below_the_level_gets_no_stream(tmp_path: Path) -> None:
     try:
         address = nodes.map.nodes[0].address
         hello = raft_pb2.Hello(
-            cluster_id=nodes.map.cluster_id, from_node=2, to_node=1, session=7, feature_level=9
+            cluster_id=nodes.map.cluster_id, from_node=2, to_node=1, session=7, feature_level=LEVEL
         )
-        assert feature_levels.told_in((await _exchange(address, hello)).items()) == 9  # type: ignore[arg-type]
+        assert feature_levels.told_in((await _exchange(address, hello)).items()) == LEVEL  # type: ignore[arg-type]
         hello.ClearField("feature_level")
         with pytest.raises(grpc.aio.AioRpcError) as rejection:
             await _exchange(address, hello)
         assert rejection.value.code() == grpc.StatusCode.FAILED_PRECONDITION
-        assert "node 2 supports only 1: it needs 1.1.0" in (rejection.value.details() or "")
+        release = feature_levels.get_first_release(LEVEL)
+        assert f"node 2 supports only 1: it needs {release}" in (rejection.value.details() or "")
     finally:
         await nodes.stop(1)
 

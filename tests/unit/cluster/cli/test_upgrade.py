@@ -64,7 +64,9 @@ class FakeCluster:
 @pytest.fixture
 def fake(monkeypatch: pytest.MonkeyPatch) -> FakeCluster:
     """Return the fake cluster that every command connects to. Node n3 is not upgraded yet."""
-    cluster = FakeCluster(9, 9, 8)
+    cluster = FakeCluster(10, 10, 8)
+    monkeypatch.setattr(feature_levels, "LEVEL", 10)
+    monkeypatch.setattr(feature_levels, "CLOSED_LEVEL", 9)
     # No server listens.
     monkeypatch.setattr("mailraft.cluster.cli.reachability.check", lambda *_: None)
     monkeypatch.setattr("mailraft.cluster.ops.operator.AdminClient", cluster)
@@ -93,18 +95,41 @@ def test_finishing_an_upgrade(fake: FakeCluster) -> None:
     result = run("upgrade", "finalize", "--yes")
     assert result.exit_code == ExitCode.FAILED
     assert "too old: n3 (1.0.0, level 8) (FEATURE_NOT_ENABLED)" in result.stderr
-    fake.set_levels(9, 9, 9)
+    fake.set_levels(10, 10, 10)
     assert first_line("upgrade", "status").endswith(
-        "next: mailraft upgrade finalize: enables feature level 9"
+        "next: mailraft upgrade finalize: enables feature level 10"
     )
-    assert first_line("upgrade", "finalize", "--dry-run") == "dry run: feature level 8→9"
+    assert first_line("upgrade", "finalize", "--dry-run") == "dry run: feature level 8→10"
     assert fake.observation.map.feature_level == 8
     result = run("upgrade", "finalize")
     assert (result.exit_code, fake.observation.map.feature_level) == (ExitCode.USAGE, 8)
     assert "add --yes" in result.stderr
-    assert first_line("upgrade", "finalize", "--yes") == "feature level 8→9"
-    assert first_line("upgrade", "finalize") == "feature level 9→9"
+    assert first_line("upgrade", "finalize", "--yes") == "feature level 8→10"
+    assert first_line("upgrade", "finalize") == "feature level 10→10"
     assert first_line("upgrade", "status").endswith("; nothing to do")
+
+
+@pytest.mark.parametrize("level", [8, 9])
+def test_development_version_has_nothing_to_finalize(fake, monkeypatch, level) -> None:
+    """Neither the empty level nor the open one is offered, so a downgrade remains possible."""
+    monkeypatch.delenv(feature_levels.OPEN_LEVEL_VARIABLE)
+    fake.set_levels(9, 9, 9)
+    fake.observation.map.feature_level = level
+    result = run("upgrade", "status")
+    assert "; nothing to do" in result.stdout
+    assert not result.stderr
+    assert first_line("upgrade", "finalize", "--yes") == f"feature level {level}→{level}"
+    oldest = {8: "1.0.0", 9: "1.1.0.dev0"}[level]
+    assert f"to {oldest} or newer" in first_line("downgrade", "validate")
+
+
+def test_status_warns_of_an_open_level(fake: FakeCluster, monkeypatch) -> None:
+    """A cluster keeps the open level without the variable, and the status says what that means."""
+    monkeypatch.delenv(feature_levels.OPEN_LEVEL_VARIABLE)
+    fake.set_levels(10, 10, 10)
+    fake.observation.map.feature_level = 10
+    assert "feature level 10 is still in development" in run("upgrade", "status").stderr
+    assert first_line("upgrade", "finalize") == "feature level 10→10"
 
 
 def test_a_leader_that_is_too_old_is_reported(fake: FakeCluster) -> None:
@@ -120,14 +145,14 @@ def test_mixed_versions_are_an_unfinished_upgrade(fake: FakeCluster) -> None:
     """Nodes on different versions count as an unfinished upgrade, even at the same feature
     level.
     """
-    fake.set_levels(9, 9, 9)
+    fake.set_levels(10, 10, 10)
     fake.observation.map.nodes[2].version = "1.0.1"
     assert first_line("upgrade", "status").endswith("next: upgrade all nodes to the same version")
 
 
 def test_an_unreachable_node_blocks_finalize(fake: FakeCluster) -> None:
     """An unreachable node is the next thing to fix, because its feature level must be checked."""
-    fake.set_levels(9, 9, 9)
+    fake.set_levels(10, 10, 10)
     fake.observation = with_silent_node(fake.observation, 3)
     assert "next: n3 is unreachable" in first_line("upgrade", "status")
 
@@ -144,7 +169,7 @@ def test_a_downgrade_is_possible_until_finalize(fake: FakeCluster) -> None:
     assert result.exit_code == ExitCode.FAILED
     assert "not possible: n2 is unreachable; 3 shards have too few live replicas" in result.stdout
     fake.observation = healthy
-    healthy.map.feature_level = 9
+    healthy.map.feature_level = 10
     result = run("downgrade", "validate", "-o", "json")
     assert result.exit_code == ExitCode.FAILED
     [reason] = json.loads(result.stdout)["reasons"]
