@@ -45,19 +45,18 @@ In `{web_account}`, the same holds for {web_collections}.
 mailraft stores these keys among the [attributes](../api.md#create-an-account) of accounts and
 mailboxes. A key that ends in a colon is a prefix. Future keys will start with `mailraft.`.
 
-The last two columns state which updates set and remove a key without `keep_reserved_attributes`.
-An update is conditional if it has an etag or `if_in_state`. It removes the keys that it omits only
-if it has `write_options` and changes no attribute outside their row.
-The keys for forwarding are always set together.
+An update keeps the keys that it omits. To remove one, set `keep_reserved_attributes` to false, and
+send all other keys. The column "set by" states which updates can set a key without that field. An
+update is conditional if it has an etag or `if_in_state`. The keys for forwarding are always set together.
+
+The commands of 0.8.0 do not know the field, so their updates still remove a key by omitting it.
+Such an update is conditional, has `write_options` without `ack`, changes no attribute outside one
+row, and has exactly the other fields that the command sends. The one that removes a forwarding has
+no other field. Set `keep_reserved_attributes` to true if an update of yours could have that form.
 
 {attributes}
 """
-_ATTRIBUTE_HEADERS = ("key", "object", "content", "set by", "removed by")
-_REMOVALS = {
-    ReleasedRemoval.NEVER: "none",
-    ReleasedRemoval.CONDITIONAL: "conditional",
-    ReleasedRemoval.WITH_INCARNATION: "conditional, with `incarnation`",
-}
+_ATTRIBUTE_HEADERS = ("key", "object", "content", "set by", "removed by 0.8.0")
 _HEADERS = ("name", "content", "read", "change", "rename", "restore", "export")
 
 
@@ -89,8 +88,9 @@ def _iter_attribute_rows() -> Iterable[tuple[str, ...]]:
         for kind in table:
             content = kind.description[0].upper() + kind.description[1:]
             setters = "conditional" if kind.needs_precondition else "any"
-            removers = _REMOVALS[kind.released_removal]
-            yield _format_names(kind.patterns), holder, content, setters, removers
+            is_removed = kind.released_removal is not ReleasedRemoval.NEVER
+            removal = "yes" if is_removed else "no"
+            yield _format_names(kind.patterns), holder, content, setters, removal
 
 
 def _list_segments(kinds: Iterable[DataKind]) -> set[str]:

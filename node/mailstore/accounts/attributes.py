@@ -3,6 +3,7 @@
 The processes of 0.8.0 and earlier remove their keys by omitting them, as an application does that
 does not know them. They use the same roles as applications, so only the form of an update
 identifies them: it has a precondition, and changes the keys of one feature and no other key.
+The leader narrows this rule before it proposes a command (services/accounts/released_updates.py).
 """
 
 from __future__ import annotations

@@ -4,15 +4,15 @@ from __future__ import annotations
 
 from mailraft.internal.v1 import command_pb2
 from mailraft.node.mailstore.accounts.name_pointers import list_forwarding_targets
+from mailraft.node.services.accounts.released_updates import UpdateRequest, may_remove_reserved
 from mailraft.node.services.base import HandlerCall
 from mailraft.node.services.names.pointers import prepare_targets
 from mailraft.node.services.writing import mutations
-from mailraft.v1 import account_pb2, mailbox_pb2
 from mailraft.wire import feature_levels
 
 
 async def commit_update(
-    request: account_pb2.UpdateAccountRequest | mailbox_pb2.UpdateMailboxRequest,
+    request: UpdateRequest,
     call: HandlerCall,
     name: str,
     action: command_pb2.UpdateAccount | command_pb2.UpdateMailbox,
@@ -27,8 +27,7 @@ async def commit_update(
     if action.set_attributes and level >= feature_levels.RESERVED_ATTRIBUTES:
         if request.HasField("keep_reserved_attributes"):
             action.keep_reserved_attributes = request.keep_reserved_attributes
-        elif not request.HasField("write_options"):
-            # The processes of 0.8.0 and earlier always send that field, even if it is empty.
+        elif not await may_remove_reserved(request, call):
             action.keep_reserved_attributes = True
     if isinstance(action, command_pb2.UpdateAccount):
         targets = list_forwarding_targets(action.attributes)

@@ -719,8 +719,8 @@ class UpdateAccountRequest(_message.Message):
     keep_reserved_attributes: _builtins.bool
     """Whether the reserved attributes that the new map omits are kept. True requires feature level 8.
     If false, and below that level, the entire map is replaced. If absent, they are kept unless the
-    update has `write_options` and a precondition, and changes no attributes but those of one of
-    mailraft's features, which is how the commands of 0.8.0 remove them.
+    update is exactly one with which a command of 0.8.0 removes them. Such an update has a
+    precondition, has `write_options` without `ack`, and changes no attribute of an application.
     """
     @_builtins.property
     def write_options(self) -> _common_pb2.WriteOptions: ...

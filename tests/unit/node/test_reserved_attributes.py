@@ -9,13 +9,15 @@ from mailraft.client import errors
 from mailraft.client.ids import request_ids
 from mailraft.gateway.mailboxes.attributes import add_subscriptions, remove_subscription
 from mailraft.gateway.mailboxes.defaults import create_default_mailboxes
-from mailraft.v1 import account_pb2, account_pb2_grpc
+from mailraft.v1 import account_pb2, account_pb2_grpc, common_pb2, mailbox_pb2, mailbox_pb2_grpc
 from mailraft.wire import limits
 from mailraft.wire import reserved_attributes as keys
 from site_builder import InProcessSite
 
 FULL = {f"crm.{number}": "a" for number in range(limits.ATTRIBUTES_MAX)}
 RESERVED = {key: "1" for kind in keys.ACCOUNT_KINDS for key in kind.patterns}
+QUOTA = ("quota.max_bytes", "quota.max_messages")
+LIMITS = (*QUOTA, "undelete_window_ms")
 MOVED = {keys.MIGRATION: "moved::"}
 
 
@@ -33,13 +35,14 @@ async def update_conditionally(mail, name, attributes, **options):
     return dict(updated.attributes)
 
 
-async def update_with_stub(site, account, attributes, **fields):
-    """Do the same with a plain stub, which sets only the given further fields."""
+async def update_with_stub(site, account, attributes, paths=(), **fields):
+    """Do the same with a plain stub, which sets only the given further paths and fields."""
+    etag = "" if fields.get("write_options", {}).get("if_in_state") else account.etag
     request = account_pb2.UpdateAccountRequest(
         account_id=account.account_id,
         request_id=request_ids.next(),
-        account={"attributes": attributes, "etag": account.etag},
-        update_mask={"paths": ["attributes"]},
+        account={"attributes": attributes, "etag": etag},
+        update_mask={"paths": ["attributes", *paths]},
         **fields,
     )
     async with grpc.aio.insecure_channel(site.addresses["node"]) as channel:
@@ -86,28 +89,100 @@ async def test_forwarding_is_replaced_as_a_whole(site):
     assert kept == {keys.FORWARD: "b"}
 
 
-async def test_a_repeated_update_with_an_etag_keeps_the_forwarding(site):
-    """The omitted forwarding is the only difference between the two maps."""
-    attributes = {"crm": "1", keys.FORWARD: "a"}
-    account = await site.connect().create_account("ann", attributes=attributes)
-    assert await update_with_stub(site, account, {"crm": "1"}) == attributes
+# Each row has the further paths and fields of an update of 0.8.0, and the keys that it can remove.
+RELEASED_UPDATES = [
+    ((), (), {keys.FORWARD}),
+    ((), ("incarnation",), {keys.FORWARD, keys.MIGRATION}),
+    ((), ("freeze_ms",), {keys.RENAME_SOURCE}),
+    ((), ("freeze_ms", "incarnation"), {keys.RENAME_SOURCE}),
+    (QUOTA, (), {keys.RAISED_QUOTA, keys.UNFINISHED_RESTORE}),
+    (QUOTA, ("incarnation",), {keys.RAISED_QUOTA, keys.UNFINISHED_RESTORE, keys.PERSONAL_NAME}),
+    (QUOTA[:1], ("incarnation",), {keys.PERSONAL_NAME}),
+    (QUOTA[1:], ("incarnation", "actor"), {keys.PERSONAL_NAME}),
+    (LIMITS, ("incarnation",), {keys.PERSONAL_NAME}),
+]
+APPLICATION_UPDATES = [
+    ((), ("ack",), set()),
+    ((), ("ack", "incarnation"), set()),
+    ((), ("if_in_state",), set()),
+    (("quota",), (), set()),
+    (("quota",), ("ack",), set()),
+    (("quota",), ("incarnation",), set()),
+    (QUOTA[:1], (), set()),
+    (QUOTA, ("ack", "incarnation"), set()),
+    (LIMITS, (), set()),
+    (LIMITS, ("if_in_state",), set()),
+]
 
 
-async def test_the_updates_of_released_commands_remove_their_keys(site):
-    """Each pair is the map before and after one write of 0.8.0."""
+async def build_fields(mail, account, names):
+    """Return the fields of a request that has the named options."""
+    await mail.get_account(account.account_id)
+    values = {
+        "ack": common_pb2.ACK_LEVEL_QUORUM,
+        "actor": "admin",
+        "incarnation": account.incarnation,
+        "if_in_state": mail.session.state_of(account.account_id),
+    }
+    options = {name: values[name] for name in names if name in values}
+    return {"write_options": options, "freeze_ms": 0 if "freeze_ms" in names else None}
+
+
+async def test_only_the_update_of_a_released_command_removes_its_key(site):
+    """The omitted key is the only difference between the two maps, for every reserved feature."""
     mail = site.connect()
-    removable = (keys.PERSONAL_NAME, keys.MIGRATION, keys.RAISED_QUOTA, keys.UNFINISHED_RESTORE)
+    own = {"crm": "1"}
+    for kind in keys.ACCOUNT_KINDS:
+        key = kind.patterns[0]
+        for number, (paths, names, removable) in enumerate(RELEASED_UPDATES + APPLICATION_UPDATES):
+            account = await mail.create_account(f"{key}{number}", attributes=own | {key: "1"})
+            fields = await build_fields(mail, account, names)
+            stored = await update_with_stub(site, account, own, paths, **fields)
+            assert (key not in stored) == (key in removable), (key, paths, names)
+        account = await mail.create_account(key, attributes=own | {key: "1"})
+        assert key in await update_with_stub(site, account, own)
+
+
+async def test_the_updates_of_released_commands_replace_several_keys(site):
+    """Each row has the map before and after one write of 0.8.0."""
+    mail = site.connect()
+    copy = {keys.RENAME_COPY: "2", "crm": "a"}
     changes = [
-        *((FULL | {key: "1"}, FULL) for key in removable),
-        (MOVED | {keys.FORWARD: "a", keys.FORWARD_TIME: "1"}, MOVED),
-        ({keys.DELETION: "1"}, {keys.RENAME_SOURCE: "1"}),
-        ({keys.RENAME_COPY: "1", keys.FORWARD: "a"}, {keys.RENAME_COPY: "2", "crm": "a"}),
-        ({keys.UNFINISHED_RESTORE: "replaces crm"}, {"crm": "a"}),
+        (MOVED | {keys.FORWARD: "a", keys.FORWARD_TIME: "1"}, MOVED, (), ()),
+        ({keys.DELETION: "1"}, {keys.RENAME_SOURCE: "1"}, (), ("freeze_ms",)),
+        ({keys.RENAME_COPY: "1", keys.FORWARD: "a"}, copy, LIMITS, ("if_in_state",)),
+        ({keys.UNFINISHED_RESTORE: "replaces crm"}, {"crm": "a"}, QUOTA, ()),
     ]
-    for number, (before, after) in enumerate(changes):
+    for number, (before, after, paths, names) in enumerate(changes):
         account = await mail.create_account(f"user{number}", attributes=before)
-        options = {"incarnation": account.incarnation}
-        assert await update_with_stub(site, account, after, write_options=options) == after
+        fields = await build_fields(mail, account, names)
+        assert await update_with_stub(site, account, after, paths, **fields) == after
+
+
+async def test_only_a_released_command_removes_a_subscription(site):
+    """A gateway of 0.8.0 sends only the attributes, and a rename sends the state of its copy."""
+    mail = site.connect()
+    key = keys.SUBSCRIBED_PREFIX + "Gone"
+    updates = [
+        ((), (), True),
+        (("subscribed", "sort_order"), ("if_in_state",), True),
+        ((), ("ack",), False),
+        ((), ("if_in_state",), False),
+        (("subscribed", "sort_order"), (), False),
+    ]
+    async with grpc.aio.insecure_channel(site.addresses["node"]) as channel:
+        for number, (paths, names, is_removed) in enumerate(updates):
+            account = await mail.create_account(f"user{number}")
+            inbox = await mail.update_mailbox(account.account_id, "INBOX", attributes={key: ""})
+            request = mailbox_pb2.UpdateMailboxRequest(
+                account_id=account.account_id,
+                request_id=request_ids.next(),
+                write_options=(await build_fields(mail, account, names))["write_options"],
+                mailbox={"id": inbox.id, "etag": "" if "if_in_state" in names else inbox.etag},
+                update_mask={"paths": ["attributes", *paths]},
+            )
+            response = await mailbox_pb2_grpc.MailboxServiceStub(channel).UpdateMailbox(request)
+            assert (key not in response.mailbox.attributes) == is_removed, (paths, names)
 
 
 async def test_full_maps_stop_neither_a_gateway_nor_a_rename(site):
