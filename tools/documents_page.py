@@ -47,7 +47,8 @@ mailboxes. A key that ends in a colon is a prefix. Future keys will start with `
 
 An update keeps the keys that it omits. To remove one, set `keep_reserved_attributes` to false, and
 send all other keys. The column "set by" states which updates can set a key without that field. An
-update is conditional if it has an etag or `if_in_state`. The keys for forwarding are always set together.
+update is conditional if it has an etag or `if_in_state`. The keys for forwarding are always set
+together.
 
 The commands of 0.8.0 do not know the field, so their updates still remove a key by omitting it.
 Such an update is conditional, has `write_options` without `ack`, changes no attribute outside one

@@ -71,6 +71,8 @@ def _find_weakness(name: str, password: str) -> str:
         return f"have at least {_DISTINCT_CHARACTERS_MIN} different characters"
     if password.casefold() in (name, *MailAddress.parse(name)):
         return "differ from the address, its name and its domain"
+    if passwords.resembles_hash(password):
+        return "not be a hash, because the text of the hash would then log in"
     return ""
 
 

@@ -41,10 +41,27 @@ class CsvAccounts(NamedTuple):
 
     entries: list[PasswdEntry]
     notices: list[LineRemark]
+    assumed_count: int = 0  # So many passwords were taken for plaintext without evidence.
+
+    def list_warnings(self, remedy: str) -> list[str]:
+        """Return a warning if plaintext was assumed. `remedy` says how to state the scheme."""
+        if not self.assumed_count:
+            return []
+        noun = "password has" if self.assumed_count == 1 else "passwords have"
+        warning = (
+            f"{self.assumed_count} {noun} no scheme, so plaintext is assumed, and the text of the "
+            f"cell logs in, even if it is a hash or a remark; {remedy}"
+        )
+        return [warning]
 
 
-def parse(content: bytes, rows_max: int | None = None) -> CsvAccounts | None:
-    """Return the accounts of a file, or None if it is no CSV file. Raises SettingsError."""
+def parse(
+    content: bytes, rows_max: int | None = None, default_scheme: str = ""
+) -> CsvAccounts | None:
+    """Return the accounts of a file, or None if it is no CSV file. Raises SettingsError.
+
+    `default_scheme` applies to the passwords that name no scheme.
+    """
     table = read_table(content)
     if table is None:
         return None
@@ -66,8 +83,9 @@ def parse(content: bytes, rows_max: int | None = None) -> CsvAccounts | None:
     if table.is_encoding_guessed:
         why = "the file is not UTF-8, so it was read as Windows-1252; check the personal names"
         notices.append(LineRemark(table.header_line, "", why))
-    parser = _RowParser(header, rows, is_encoding_guessed=table.is_encoding_guessed)
-    return CsvAccounts(list(map(parser.parse, rows)), notices)
+    parser = _RowParser(header, rows, default_scheme, is_encoding_guessed=table.is_encoding_guessed)
+    entries = [parser.parse(each) for each in rows]
+    return CsvAccounts(entries, notices, parser.assumed_count)
 
 
 def _read_cells(header: CsvHeader, row: CsvRow) -> _Cells:
@@ -135,7 +153,16 @@ def _select_modoboa_row(row: CsvRow, notices: list[LineRemark]) -> CsvRow | None
 class _RowParser:
     """Parses the rows of one table in order."""
 
-    def __init__(self, header: CsvHeader, rows: list[CsvRow], *, is_encoding_guessed: bool) -> None:
+    def __init__(
+        self,
+        header: CsvHeader,
+        rows: list[CsvRow],
+        default_scheme: str,
+        *,
+        is_encoding_guessed: bool,
+    ) -> None:
+        self.assumed_count = 0
+        self._default_scheme = default_scheme
         self._header = header
         self._is_encoding_guessed = is_encoding_guessed
         self._quota_unit = header.quota_unit
@@ -148,8 +175,9 @@ class _RowParser:
         self._needs_domain = AccountColumn.ADDRESS in header.positions or any(
             "@" in _choose_address(each) for each in table
         )
-        passwords = (each[AccountColumn.PASSWORD] for each in table)
-        self._has_hashes = csv_passwords.is_hash_column(header, passwords)
+        passwords = [each[AccountColumn.PASSWORD] for each in table]
+        self._has_hashes = not default_scheme and csv_passwords.is_hash_column(header, passwords)
+        self._is_generated = csv_passwords.has_generated_passwords(passwords)
         self._has_licenses = AccountColumn.PRINCIPAL_NAME in header.positions and any(
             each[AccountColumn.LICENSES] for each in table
         )
@@ -269,7 +297,15 @@ class _RowParser:
         is_hash = bool(hashed) or (
             self._has_hashes and AccountColumn.HASH_FUNCTION not in self._header.positions
         )
-        password = csv_passwords.parse_password(unlocked, function, is_hash=is_hash)
+        password = csv_passwords.parse_password(
+            unlocked,
+            function,
+            is_hash=is_hash,
+            default_scheme=self._default_scheme,
+            is_generated=self._is_generated,
+        )
+        if password.is_assumed:
+            self.assumed_count += 1
         if password.is_placeholder:
             entry.has_unusable_password = True
             entry.notices.append(

@@ -17,6 +17,7 @@ from dataclasses import dataclass, field
 from enum import Enum
 from typing import Final
 
+from mailraft.accounts.logins.csv_passwords import is_placeholder
 from mailraft.accounts.personal_names import parse_personal_name
 from mailraft.common.sizes import find_ambiguity, parse_size
 from mailraft.wire import limits
@@ -94,8 +95,11 @@ class PasswdEntry:
     secondary_addresses: list[str] = field(default_factory=list)
 
 
-def parse(content: bytes) -> Iterator[PasswdEntry]:
-    """Yield the entries of a file in order, including invalid and duplicate ones."""
+def parse(content: bytes, default_scheme: str = "") -> Iterator[PasswdEntry]:
+    """Yield the entries of a file in order, including invalid and duplicate ones.
+
+    `default_scheme` replaces CRYPT as the scheme of the passwords that name none.
+    """
     if content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
         with suppress(UnicodeDecodeError):  # Otherwise, each line is rejected.
             content = content.decode("utf-16").encode()
@@ -106,9 +110,22 @@ def parse(content: bytes) -> Iterator[PasswdEntry]:
         try:
             # Dovecot reads bytes, so comments and unused fields may be in any encoding.
             _parse_line(raw.decode("utf-8", "surrogateescape"), entry)
+            if default_scheme:
+                _apply_default_scheme(default_scheme, entry)
         except ValueError as error:
             entry.error = str(error)
         yield entry
+
+
+def _apply_default_scheme(scheme: str, entry: PasswdEntry) -> None:
+    if not entry.password or entry.password.startswith(("{", "$")):
+        return
+    # The "x" of /etc/passwd must not become a plaintext password.
+    if is_placeholder(entry.password):
+        raise ValueError(
+            "the password seems to be a placeholder; if it is none, write {PLAIN} before it"
+        )
+    entry.password = f"{{{scheme}}}{entry.password}"
 
 
 def _parse_line(line: str, entry: PasswdEntry) -> None:

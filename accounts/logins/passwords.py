@@ -5,6 +5,9 @@ The main password has the name "". Any other name belongs to the password of an 
 
 from __future__ import annotations
 
+import re
+from typing import Final
+
 from mailraft.accounts.addresses.resolver import AddressResolver
 from mailraft.accounts.domains.table import Domains, DomainTable
 from mailraft.accounts.dry_run import check_password_change
@@ -15,6 +18,26 @@ from mailraft.wire import errors
 from mailraft.wire.addresses import MailAddress
 
 _HINT = "see: mailraft account password --help"
+PLAIN: Final = "PLAIN"
+# An import can be told that the passwords without a scheme have one of these.
+DEFAULT_SCHEMES: Final = (PLAIN, *sorted(hashes.SCHEMES))
+_LABELLED_HASH: Final = re.compile(
+    rf"\{{(?i:{'|'.join(hashes.SCHEMES)})(?:\.\w+)?\}}\S{{13,}}"
+    r"|\$(?:[1567]|2[abxy]|g?y|argon2id?)\$\S{20,}"
+)
+
+
+def parse_default_scheme(text: str) -> str:
+    """Return the name of a scheme in upper case, or "" for no text. Raises SettingsError."""
+    scheme = text.upper()
+    if scheme and scheme not in DEFAULT_SCHEMES:
+        raise SettingsError(f"the default scheme must be one of {', '.join(DEFAULT_SCHEMES)}")
+    return scheme
+
+
+def resembles_hash(password: str) -> bool:
+    """Return whether a text has the form of a hash that names its scheme."""
+    return bool(_LABELLED_HASH.fullmatch(password))
 
 
 def hash_password(password: str, salt: bytes | None = None) -> str:

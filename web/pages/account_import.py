@@ -16,6 +16,7 @@ from aiohttp import web
 from mailraft.accounts.logins import csv_file
 from mailraft.accounts.logins.csv_table import build_header_error
 from mailraft.accounts.logins.importing import AccountImport
+from mailraft.accounts.logins.passwords import DEFAULT_SCHEMES, PLAIN, parse_default_scheme
 from mailraft.web.core.context import WebContext
 from mailraft.web.core.routes import RouteAccess, WebRoutes
 from mailraft.web.pages.forms import FormError, redisplay, render_form
@@ -30,18 +31,31 @@ ROWS_MAX: Final = 500
 TIME_LIMIT_S = 45.0
 PREVIEW_LIFETIME_MS: Final = 30 * 60_000
 _KEY_CONTEXT: Final = "account import"
+_SCHEME_OPTIONS: Final = (
+    ("", "Not known"),
+    *((each, "Plaintext" if each == PLAIN else f"Hashed with {each}") for each in DEFAULT_SCHEMES),
+)
 
 
-def seal_file(key: WebKey, session: str, content: bytes, now_ms: int) -> str:
+def seal_file(key: WebKey, session: str, content: bytes, now_ms: int, scheme: str = "") -> str:
     """Encrypt a file, so that only one session can import it, and only for a short time."""
-    value = {"file": base64.b64encode(content).decode(), "expires_ms": now_ms + PREVIEW_LIFETIME_MS}
+    value = {
+        "file": base64.b64encode(content).decode(),
+        "expires_ms": now_ms + PREVIEW_LIFETIME_MS,
+        "scheme": scheme,
+    }
     return key.encrypt(value, _KEY_CONTEXT, session)
 
 
 @ROUTES.get(PATH, RouteAccess.DOMAIN_ADMIN)
 async def show_upload_form(context: WebContext, error: FormError | None = None) -> web.Response:
     return render_form(
-        context, "admin/import_accounts.html", error, max_bytes=FILE_MAX_BYTES, max_rows=ROWS_MAX
+        context,
+        "admin/import_accounts.html",
+        error,
+        max_bytes=FILE_MAX_BYTES,
+        max_rows=ROWS_MAX,
+        schemes=_SCHEME_OPTIONS,
     )
 
 
@@ -53,7 +67,8 @@ async def preview_import(context: WebContext) -> web.Response:
         raise FormError("", "Choose a file that is not empty.")
     if len(content) > FILE_MAX_BYTES:
         raise FormError("", f"The file is larger than {FILE_MAX_BYTES // 1024} KiB. Split it.")
-    return await _run(context, content, dry_run=True)
+    scheme = parse_default_scheme(context.form.get("default_scheme", ""))
+    return await _run(context, content, scheme, dry_run=True)
 
 
 @ROUTES.post(PATH, RouteAccess.DOMAIN_ADMIN)
@@ -63,11 +78,13 @@ async def import_accounts(context: WebContext) -> web.Response:
     value = context.services.key.decrypt(sealed, _KEY_CONTEXT, context.cookies.session)
     if value is None or value["expires_ms"] < context.records.now_ms():
         raise FormError("", "The preview has expired, so nothing was imported. Choose the file.")
-    return await _run(context, base64.b64decode(value["file"]), dry_run=False)
+    content = base64.b64decode(value["file"])
+    # During an upgrade, a web process of 1.0.0 may have made the preview.
+    return await _run(context, content, value.get("scheme", ""), dry_run=False)
 
 
-async def _run(context: WebContext, content: bytes, *, dry_run: bool) -> web.Response:
-    accounts = await asyncio.to_thread(csv_file.parse, content, ROWS_MAX)
+async def _run(context: WebContext, content: bytes, scheme: str, *, dry_run: bool) -> web.Response:
+    accounts = await asyncio.to_thread(csv_file.parse, content, ROWS_MAX, scheme)
     if accounts is None:
         raise build_header_error()
     importer = AccountImport(
@@ -80,11 +97,12 @@ async def _run(context: WebContext, content: bytes, *, dry_run: bool) -> web.Res
         on_change=context.audit,
     )
     report = await importer.run(accounts.entries)
+    report.warnings += accounts.list_warnings("state the scheme when you choose the file")
     counts = Counter(each.action for each in report.accounts)
     sealed = ""
     if dry_run and (counts["create"] or counts["update"] or report.aliases):
         now_ms = context.records.now_ms()
-        sealed = seal_file(context.services.key, context.cookies.session, content, now_ms)
+        sealed = seal_file(context.services.key, context.cookies.session, content, now_ms, scheme)
     return context.render(
         "admin/import_report.html",
         200 if report.accounts else 422,

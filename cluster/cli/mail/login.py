@@ -97,6 +97,17 @@ async def import_(
         bool, typer.Option("--create", help="Create accounts that do not exist.")
     ] = False,
     dry_run: DryRunOption = False,
+    default_scheme: Annotated[
+        str,
+        typer.Option(
+            metavar="SCHEME",
+            help=(
+                "Scheme of the passwords that name none, such as PLAIN or SSHA. Default: CRYPT in "
+                "a passwd-file. In a CSV file, plaintext is assumed with a warning."
+            ),
+            show_default=False,
+        ),
+    ] = "",
 ) -> None:
     """Import accounts from a spreadsheet or from another mail server.
 
@@ -114,10 +125,12 @@ async def import_(
     from mailraft.accounts.logins import csv_file, passwd_file
     from mailraft.accounts.logins.import_state import PasswordImportState
     from mailraft.accounts.logins.importing import AccountImport
+    from mailraft.accounts.logins.passwords import parse_default_scheme
 
+    scheme = parse_default_scheme(default_scheme)
     content = file.read_bytes()
-    table = csv_file.parse(content)
-    entries = table.entries if table else list(passwd_file.parse(content))
+    table = csv_file.parse(content, default_scheme=scheme)
+    entries = table.entries if table else list(passwd_file.parse(content, scheme))
     if not entries:
         print_warnings(["the file lists no accounts"])
     state = PasswordImportState(file, (each.user for each in entries))
@@ -129,6 +142,9 @@ async def import_(
         print_warnings(state.save(dry_run=dry_run))
     if table:
         report.notices = sorted([*table.notices, *report.notices])
+        report.warnings += table.list_warnings(
+            "state the scheme with --default-scheme, such as PLAIN"
+        )
     document = {
         "passwords": report.passwords,
         "left": [each._asdict() for each in report.refused],

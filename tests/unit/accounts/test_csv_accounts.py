@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import base64
+import hashlib
+
 import pytest
 
 from mailraft.accounts.logins import csv_file
@@ -198,6 +201,7 @@ def parse_last(content):
         *("W6ph5Mm5Pz8GgiULbPgzG37mj9g=", "sha1$salt$" + "ab" * 20),
         *("[MD5-CRYPT]" + "ab" * 16, "(ssha)" + "Zx" * 16, "<SHA1.HEX>" + "ab" * 20),
         *("SSHA}" + "Zx" * 16, "CRYPT:ab01FAX.bQRSU", "PLAIN-MD5 " + "ab" * 16, "[PLAIN]secret12"),
+        *("see vault", "k.A.", "Ask IT", "per Brief", "ab01FAX.bQRSU", "5d2e19393cc5ef67"),
     ],
 )
 def test_a_value_that_is_not_understood_is_no_password(cell):
@@ -220,6 +224,57 @@ def test_a_value_that_is_not_understood_is_no_password(cell):
 def test_a_column_of_hashes_has_no_plaintext(start):
     """A bare word in it is a marker or a hash without a scheme."""
     assert "column is for hashes" in parse_last(f"{start}\njo@example.org,ab01FAX.bQRSU").error
+
+
+@pytest.mark.parametrize("algorithm", ["md5", "sha1", "sha224", "sha256", "sha384", "sha512"])
+def test_no_digest_without_its_scheme_becomes_a_password(algorithm):
+    """This holds for the usual lengths of the salt, in base64 and in hexadecimal digits."""
+    for salt_bytes in (0, 4, 6, 8, 10, 12, 16, 20, 32):
+        salt = bytes(range(100, 100 + salt_bytes))
+        data = hashlib.new(algorithm, b"correct horse" + salt).digest() + salt
+        for cell in (base64.b64encode(data).decode(), data.hex(), data.hex().upper()):
+            entry = parse_last(f"Email,Password\nann@example.org,a-b-c-42\njo@example.org,{cell}")
+            assert "hash without a scheme" in entry.error, cell
+            assert not entry.password
+
+
+@pytest.mark.parametrize(
+    "cells",
+    [
+        ["Sommerregen22", "see you later", "Harbour-walk-42", "1234567012345670", "k" + "az" * 16],
+        ["ab01FAXxbQRSU", "Zq81LmXxbQRS7"],
+        ["5d2e19393cc5ef67", "9d2e19393cc5ef67"],
+    ],
+)
+def test_assumed_plaintext_is_counted(cells):
+    """Words stay passwords, and so does a short hash form among passwords of the same generator."""
+    rows = [f"user{number}@example.org,{each}" for number, each in enumerate(cells)]
+    content = "\n".join(["Email,Password", *rows, "jo@example.org,{PLAIN}stated"]).encode()
+    table = csv_file.parse(content)
+    assert [each.password for each in table.entries] == [*cells, "stated"]
+    [warning] = table.list_warnings("remedy")
+    assert warning.startswith(f"{len(cells)} passwords have no scheme")
+    assert not csv_file.parse(content, default_scheme="PLAIN").list_warnings("remedy")
+
+
+@pytest.mark.parametrize(
+    ("scheme", "cell", "password", "is_plaintext"),
+    [
+        ("PLAIN", HASH[6:], HASH[6:], True),
+        ("PLAIN", "ab01FAX.bQRSU", "ab01FAX.bQRSU", True),
+        ("PLAIN", HASH, HASH, False),
+        ("PLAIN", "n/a", "", False),
+        ("PLAIN", "$6$salt$cut", "", False),
+        ("SSHA", HASH[6:], HASH, False),
+        ("SSHA", "a remark", "{SSHA}a remark", False),
+        ("SSHA", "{PLAIN}secret", "secret", True),
+    ],
+)
+def test_the_stated_scheme_replaces_the_assumption(scheme, cell, password, is_plaintext):
+    """A cell's own scheme takes precedence, and a placeholder still sets no password."""
+    content = f"Email,Password\njo@example.org,{cell}".encode()
+    [entry] = csv_file.parse(content, default_scheme=scheme).entries
+    assert (entry.password, entry.is_plaintext) == (password, is_plaintext)
 
 
 @pytest.mark.parametrize(

@@ -83,6 +83,22 @@ async def test_the_preview_predicts_the_import_within_the_authority(site, admin)
     assert {f"ann@{admin.domain}", f"bob@{admin.domain}"} <= audited
 
 
+async def test_the_scheme_of_the_preview_applies_to_the_import(site, admin):
+    """Without a scheme, the page warns of plaintext. A hash never becomes a password itself."""
+    digest = "sgbW9fZo06qDRCKMbO0niHiwm6W3byVD"
+    shown = await preview(admin, f"Email,Password\nann@DOMAIN,{SECRET}\nbob@DOMAIN,{digest}")
+    assert "plaintext is assumed" in shown.text
+    assert "1 to create · 0 to update · 0 unchanged · 1 rejected" in shown.text
+    shown = await preview(admin, f"Email,Password\nann@DOMAIN,{{PLAIN}}{{SSHA}}{digest}")
+    assert "must not be a hash" in shown.text
+    content = f"Email,Password\nann@{admin.domain},{digest}".encode()
+    rejected = await admin.post(f"{PATH}/preview", file=io.BytesIO(content), default_scheme="}")
+    assert "must be one of PLAIN" in rejected.text
+    shown = await admin.post(f"{PATH}/preview", file=io.BytesIO(content), default_scheme="SSHA")
+    await confirm(admin, shown)
+    assert await site.store.check_password(f"ann@{admin.domain}", "geheim") == ""
+
+
 async def test_an_existing_account_keeps_its_password(site, admin):
     """One without a password gets it, so that a second import completes an interrupted one."""
     ann = f"ann@{admin.domain}"

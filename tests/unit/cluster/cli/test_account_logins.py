@@ -505,11 +505,32 @@ def test_a_csv_file_is_previewed_and_imported(admin: Admin) -> None:
         ["bob@example.org", "create", "default", "set", "disabled", "Bob"],
     ]
     assert "line 2: ann@example.org: the password should have at least 8" in result.stderr
+    assert "1 password has no scheme, so plaintext is assumed" in result.stderr
     assert "geheim" not in result.output
     assert admin.can_log_in("Ann@example.org")
     assert admin.client.get_account("bob@example.org").disabled
     report = json.loads(admin.run("import", str(admin.file), "--json").stdout)
     assert [each["action"] for each in report["accounts"]] == ["keep", "keep"]
+
+
+@pytest.mark.parametrize("start", ["Email,Password\nann@example.org,", "ann@example.org:"])
+def test_the_default_scheme_applies_to_both_formats(admin: Admin, start: str) -> None:
+    """A second import with the right scheme corrects the password of the first."""
+    result = admin.import_(start + DIGEST, "--create", "--default-scheme", "plain")
+    assert "is assumed" not in result.stderr
+    assert admin.can_log_in("ann@example.org", DIGEST)
+    admin.import_(start + DIGEST, "--default-scheme", "SSHA")
+    assert admin.can_log_in("ann@example.org")
+    result = admin.import_(
+        start + "x",
+        "--default-scheme",
+        "PLAIN",
+        status=ExitCode.FAILED if ":" in start else ExitCode.OK,
+    )
+    assert "placeholder" in result.stderr
+    assert admin.can_log_in("ann@example.org")
+    result = admin.import_(start + DIGEST, "--default-scheme", "ROT13", status=ExitCode.USAGE)
+    assert "the default scheme must be one of PLAIN" in result.stderr
 
 
 @pytest.mark.slow
