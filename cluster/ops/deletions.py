@@ -4,13 +4,16 @@ from __future__ import annotations
 
 import datetime as dt
 import json
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
+from mailraft.cluster.control.meta.jobs import JOBS_KEPT_MS
+from mailraft.cluster.control.meta.state import parse_job_id
 from mailraft.cluster.ops.nodes import NodePool
 from mailraft.internal.v1 import deletion_log_service_pb2 as pb
 from mailraft.internal.v1 import deletion_log_service_pb2_grpc
-from mailraft.v1 import cluster_pb2
+from mailraft.v1 import cluster_pb2, job_pb2
 from mailraft.wire import errors
 from mailraft.wire.relay import NodeCredentials
 
@@ -49,8 +52,12 @@ async def find_deletions(
     cluster_map: cluster_pb2.ClusterMap,
     credentials: NodeCredentials,
     request: pb.ListDeletionsRequest,
+    jobs: Sequence[job_pb2.Job] = (),
 ) -> DeletionLogReport:
-    """Ask all nodes at once. Raises MailraftError if they reject the caller or the request."""
+    """Ask all nodes at once. Raises MailraftError if they reject the caller or the request.
+
+    `jobs` are all jobs of the cluster, which show when its removed nodes have left.
+    """
     async with NodePool(cluster_map, credentials) as nodes:
 
         async def query_node(node: int) -> pb.ListDeletionsResponse:
@@ -72,9 +79,13 @@ async def find_deletions(
             report.records += [{"node": node.name, **json.loads(each)} for each in response.records]
             report.has_more |= response.has_more
             report.logs.append(_describe_log(node.name, response, request.since_ms))
-        else:
-            problem = _explain_absence(results.errors.get(node.id))
+        elif node.id in results.errors:
+            problem = _explain_absence(results.errors[node.id])
             report.logs.append(LogCoverage(node.name, problems=[problem]))
+        else:
+            removal_ms = bound_removal_ms(node.id, jobs)
+            if removal_ms is None or request.since_ms <= removal_ms:
+                report.logs.append(_describe_removal(node.name, removal_ms))
     report.records.sort(key=lambda each: str(each["time"]))
     report.records = _remove_retries(report.records)
     report.has_more |= len(report.records) > request.limit
@@ -91,9 +102,28 @@ def _remove_retries(records: list[dict[str, Any]]) -> list[dict[str, Any]]:
     return list(first.values())
 
 
-def _explain_absence(error: errors.MailraftError | None) -> str:
-    if error is None:
-        return "it was removed from the cluster, so its log was not read"
+def bound_removal_ms(node: int, jobs: Sequence[job_pb2.Job]) -> int | None:
+    """Return a time by which a removed node had left the cluster, or None if none is known."""
+    decommissions = [each for each in jobs if each.spec.decommission.node_id == node]
+    if decommissions:
+        newest = max(decommissions, key=lambda each: parse_job_id(each.id))
+        return newest.finished_time_ms or None
+    if not jobs:
+        return None
+    for job in jobs:
+        if parse_job_id(job.id) == 1:  # No job has expired, so the node left before the first one.
+            return job.created_time_ms
+    return max(each.created_time_ms for each in jobs) - JOBS_KEPT_MS
+
+
+def _describe_removal(node: str, removal_ms: int | None) -> LogCoverage:
+    problem = "it was removed from the cluster, so its log was not read"
+    if removal_ms is not None:
+        problem += f"; it has no records after {_format_time(removal_ms)}"
+    return LogCoverage(node, problems=[problem])
+
+
+def _explain_absence(error: errors.MailraftError) -> str:
     if isinstance(error, errors.UnimplementedError):
         return "it or the router runs an older release, which has no deletion log"
     return f"its log was not read: {error.name}: {error.message}"

@@ -89,11 +89,12 @@ def _describe_account_deletion(action: command_pb2.DeleteAccount, view: View) ->
     return fields
 
 
-def _describe_mailbox_creation(action: command_pb2.CreateMailbox, _: View) -> Fields | None:
+def _describe_mailbox_creation(action: command_pb2.CreateMailbox, view: View) -> Fields | None:
     if not action.retention.ByteSize():
         return None
     fields = _describe_retention(action.account_id, _list_rule(action.retention))
-    fields["mailbox"] = action.name[: limits.ACCOUNT_ID_MAX_BYTES]
+    name = action.name[: limits.MAILBOX_NAME_MAX_BYTES]
+    fields["mailbox"] = _format_path(view, action.account_id, action.parent, name)
     return fields
 
 
@@ -185,12 +186,28 @@ def _add_mailbox(
     fields: Fields, view: View, account_id: str, number: int
 ) -> record_pb2.MailboxRecord | None:
     fields["mailbox_id"] = tokens.format_mailbox_id(number)
-    stored = _read(view, keys.mailbox_record(account_key_prefix(account_id), number))
-    if stored is None:
-        return None
-    mailbox = record_pb2.MailboxRecord.FromString(stored)
-    fields["mailbox"] = mailbox.name
+    mailbox = _read_mailbox(view, account_id, number)
+    if mailbox is not None:
+        fields["mailbox"] = _format_path(view, account_id, mailbox.parent, mailbox.name)
     return mailbox
+
+
+def _format_path(view: View, account_id: str, parent: int, name: str) -> str:
+    """Return the path of a mailbox, in which "?" stands for the levels that cannot be read."""
+    names = [name]
+    while parent and len(names) <= limits.MAILBOX_DEPTH_MAX:
+        mailbox = _read_mailbox(view, account_id, parent)
+        if mailbox is None:
+            names.append("?")
+            break
+        names.append(mailbox.name)
+        parent = mailbox.parent
+    return "/".join(reversed(names))
+
+
+def _read_mailbox(view: View, account_id: str, number: int) -> record_pb2.MailboxRecord | None:
+    stored = _read(view, keys.mailbox_record(account_key_prefix(account_id), number))
+    return None if stored is None else record_pb2.MailboxRecord.FromString(stored)
 
 
 def _read(view: View, key: bytes) -> bytes | None:

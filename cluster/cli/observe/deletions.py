@@ -14,6 +14,8 @@ from mailraft.cluster.errors import ExitCode
 
 if TYPE_CHECKING:
     from mailraft.cluster.ops.deletions import DeletionLogReport
+    from mailraft.v1.cluster_pb2 import ClusterMap
+    from mailraft.v1.job_pb2 import Job
 
 LIMIT_MAX = 1_000
 _HEADERS = ("TIME", "ACTION", "MAILBOX", "MESSAGES", "CERTIFICATE", "USER", "SESSION", "DETAILS")
@@ -70,13 +72,29 @@ async def deletions(
         request.since_ms = max(1, since)
     if until is not None:
         request.until_ms = max(1, until)
-    report = await find_deletions(await session.operator.map(), session.node_credentials, request)
+    cluster_map = await session.operator.map()
+    jobs = await _list_jobs(session, cluster_map) if since is not None else []
+    report = await find_deletions(cluster_map, session.node_credentials, request, jobs)
     if session.output is Output.JSON:
         emit_json({"account": account, "complete": report.is_complete, **asdict(report)})
     else:
         _print_report(session, account, report)
     print_warnings(_list_warnings(report))
     raise typer.Exit(ExitCode.OK if report.is_complete else ExitCode.UNAVAILABLE)
+
+
+async def _list_jobs(session: CommandSession, cluster_map: ClusterMap) -> list[Job]:
+    """Return the jobs if a node has been removed. The logs can be read without the meta group."""
+    from mailraft.v1.cluster_pb2 import NODE_STATE_REMOVED
+    from mailraft.wire import errors
+
+    if all(each.state != NODE_STATE_REMOVED for each in cluster_map.nodes):
+        return []
+    try:
+        return await session.operator.jobs()
+    except errors.MailraftError as error:
+        session.warn(f"cannot tell when the removed nodes have left: {error.message}")
+        return []
 
 
 def _print_report(session: CommandSession, account: str, report: DeletionLogReport) -> None:

@@ -5,6 +5,7 @@ import json
 import math
 import os
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -74,6 +75,61 @@ def test_a_flood_displaces_only_its_own_records(log):
     assert json.loads(eve.records[0])["time"].endswith(":00.002Z")
     assert log.measure_bytes() <= MAX_BYTES
     assert not log.search("eve", since_ms=log.now_ms - 10).gaps
+
+
+def test_each_hour_renews_the_share_of_a_source(log, monkeypatch):
+    """So does an excess of sources, whose table would otherwise grow without a limit."""
+
+    def count_bulk_records():
+        log.writer.flush()
+        return len(log.writer.bulk.get_path(1).read_text().splitlines())
+
+    log.add("eve", 20)
+    flooded = count_bulk_records()
+    log.now_ms = START_MS + writer.SHARE_PERIOD_MS - 2
+    log.add("eve")
+    assert count_bulk_records() == flooded + 1
+    log.add("eve", 20 - flooded)
+    assert count_bulk_records() == flooded + 1
+    log.add("eve")
+    assert count_bulk_records() == flooded + 2
+    monkeypatch.setattr(writer, "SOURCES_MAX", 1)
+    log.add("bob")
+    log.add("eve")
+    assert count_bulk_records() == flooded + 2
+
+
+@pytest.mark.parametrize(("disk_bytes", "max_bytes"), [(320_000, 16_000), (0, MAX_BYTES)])
+def test_the_log_takes_at_most_a_twentieth_of_its_disk(
+    tmp_path, monkeypatch, disk_bytes, max_bytes
+):
+    """The setting alone applies if the file system reports no size."""
+    monkeypatch.setattr(writer.shutil, "disk_usage", lambda _: SimpleNamespace(total=disk_bytes))
+    log = LogUnderTest(tmp_path)
+    for number in range(2_000):
+        log.add(f"user{number}")
+    log.writer.flush()
+    assert max_bytes / 2 < log.measure_bytes() <= max_bytes
+
+
+def test_all_records_are_durable_before_the_log_counts_as_complete(log, monkeypatch):
+    """Each file and the directory are synced while the markers of a crash still exist."""
+    synced = set()
+
+    def record_sync(file):
+        assert (log.directory / writer.RUNNING_FILE).exists()
+        assert (log.data_dir / writer.RUNNING_FILE).exists()
+        synced.add(os.fstat(file).st_ino)
+
+    for number in range(100):
+        log.add(f"user{number}")
+    log.add("eve", 60)
+    monkeypatch.setattr(os, "fsync", record_sync)
+    log.writer.close()
+    assert len(log.writer.main.list_numbers()) > 1
+    assert len(log.writer.bulk.list_numbers()) > 1
+    assert synced == {each.stat().st_ino for each in (log.directory, *log.directory.iterdir())}
+    assert not (log.data_dir / writer.RUNNING_FILE).exists()
 
 
 def test_the_search_reads_rotated_files_and_tells_where_they_begin(log):

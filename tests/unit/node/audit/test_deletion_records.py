@@ -11,14 +11,23 @@ from cold_cluster import MINUTE_MS, run_cold_cluster
 from mailraft.client import MailboxRole, errors
 from mailraft.client.ids import request_ids
 from mailraft.cluster.control.member import ClusterMember
-from mailraft.cluster.ops.deletions import find_deletions
+from mailraft.cluster.control.meta.jobs import JOBS_KEPT_MS
+from mailraft.cluster.ops.deletions import bound_removal_ms, find_deletions
 from mailraft.internal.v1 import command_pb2
 from mailraft.internal.v1 import deletion_log_service_pb2_grpc as service_grpc
 from mailraft.internal.v1.deletion_log_service_pb2 import ListDeletionsRequest
 from mailraft.node.audit.files import FileSeries
 from mailraft.node.replica.shard import Replica
 from mailraft.node.runtime.housekeeper import Housekeeper
-from mailraft.v1 import batch_pb2, batch_pb2_grpc, cluster_pb2, common_pb2, mailbox_pb2
+from mailraft.v1 import (
+    batch_pb2,
+    batch_pb2_grpc,
+    cluster_pb2,
+    common_pb2,
+    job_pb2,
+    mailbox_pb2,
+    mailbox_pb2_grpc,
+)
 from mailraft.wire import deletions
 from mailraft.wire.credentials import Credentials, Insecure, open_channel
 from mailraft.wire.server.access import Role
@@ -49,11 +58,11 @@ async def site(tmp_path):
         yield site
 
 
-async def read_report(site, name="admin", **fields):
+async def read_report(site, name="admin", jobs=(), **fields):
     """Return alice's records as the holder of a certificate receives them."""
     credentials = Credentials(site.certs, name) if site.certs.exists() else Insecure()
     request = ListDeletionsRequest(**{"account_id": "alice", "limit": 100} | fields)
-    return await find_deletions(site.map, credentials, request)
+    return await find_deletions(site.map, credentials, request, jobs)
 
 
 async def list_fields(site, *names):
@@ -102,7 +111,15 @@ async def test_each_kind_of_call_has_a_record(site):
         await mail.append("alice", [MESSAGE], replace_message_id=site.ids[0])
     await mail.expunge_messages("alice", site.ids[:1])
     mail = site.mail
-    box = await mail.create_mailbox("alice", "Taxes")
+    work = await mail.create_mailbox("alice", "Work")
+    year = await mail.create_mailbox("alice", "2026", parent_id=work.id)
+    logs = {"name": "Logs", "parent_id": year.id, "retention": {"max_messages": 5}}
+    request = mailbox_pb2.CreateMailboxRequest(
+        account_id="alice", request_id=request_ids.next(), mailbox=logs
+    )
+    async with open_channel(site.addresses["node"], Credentials(site.certs, "shop")) as channel:
+        await mailbox_pb2_grpc.MailboxServiceStub(channel).CreateMailbox(request)
+    box = await mail.create_mailbox("alice", "Taxes", parent_id=year.id)
     await mail.move_messages("alice", site.ids[1:3], box.id, source="INBOX")
     await mail.update_mailbox("alice", box.id, name="Old")
     await mail.update_mailbox("alice", box.id, role=MailboxRole.TRASH)
@@ -116,9 +133,10 @@ async def test_each_kind_of_call_has_a_record(site):
     await mail.delete_account("alice", force=True, alias_target="bob")
     assert await list_fields(site, "action", "mailbox", "messages", "retention", "master") == [
         ("replace", None, 1, None, "root"),
-        ("set_retention", "Old", None, {"role": "trash"}, None),
-        ("set_retention", "Old", None, {"undelete_window_ms": 0}, None),
-        ("delete_mailbox", "Old", 2, None, None),
+        ("set_retention", "Work/2026/Logs", None, {"max_messages": 5}, None),
+        ("set_retention", "Work/2026/Old", None, {"role": "trash"}, None),
+        ("set_retention", "Work/2026/Old", None, {"undelete_window_ms": 0}, None),
+        ("delete_mailbox", "Work/2026/Old", 2, None, None),
         ("set_retention", None, None, {"undelete_window_ms": HOUR_MS, "max_bytes": 1}, None),
         ("delete_account", None, 6, None, None),
     ]
@@ -252,6 +270,31 @@ async def test_a_restart_keeps_the_log_complete(site):
     assert "reaches back only" in (await read_report(site, since_ms=1)).logs[0].problems[0]
     site.map.nodes.add(id=2, name="n2", state=cluster_pb2.NODE_STATE_REMOVED)
     assert "removed" in (await read_report(site)).logs[1].problems[0]
+    later_ms = 2**42
+    jobs = [build_job(1, 5, node=2, finished_ms=later_ms)]
+    assert not (await read_report(site, jobs=jobs)).is_complete
+    assert not (await read_report(site, jobs=jobs, since_ms=later_ms)).is_complete
+    assert not (await read_report(site, since_ms=later_ms + 1)).is_complete
+    assert (await read_report(site, jobs=jobs, since_ms=later_ms + 1)).is_complete
+
+
+def build_job(number, created_ms, node=0, finished_ms=0):
+    """Return the decommission of a node, or another job if `node` is 0."""
+    spec = {"decommission": {"node_id": node}} if node else {"drain": {"node_id": 2}}
+    return job_pb2.Job(
+        id=f"j{number}", spec=spec, created_time_ms=created_ms, finished_time_ms=finished_ms
+    )
+
+
+def test_the_jobs_bound_the_time_of_a_removal():
+    """Only the last decommission counts, and one that has expired is at least 30 days old."""
+    cancelled = build_job(9, 10, node=2, finished_ms=20)
+    assert bound_removal_ms(2, [cancelled, build_job(10, 30, node=2, finished_ms=40)]) == 40
+    assert bound_removal_ms(2, [cancelled, build_job(10, 30, node=2)]) is None
+    recent = build_job(11, JOBS_KEPT_MS + 50, node=3, finished_ms=JOBS_KEPT_MS + 60)
+    assert bound_removal_ms(2, [recent, build_job(10, 70)]) == 50
+    assert bound_removal_ms(2, [recent, build_job(1, 70)]) == 70
+    assert bound_removal_ms(2, []) is None
 
 
 @pytest.mark.slow
