@@ -86,13 +86,14 @@ def _build_filled(kind: type[Message], depth: int) -> Message:
             else:
                 getattr(message, field.name).CopyFrom(child)
         elif field.is_repeated:
-            getattr(message, field.name).extend([_value(field, 0), _value(field, 1)])
+            getattr(message, field.name).extend([build_value(field, 0), build_value(field, 1)])
         else:
-            setattr(message, field.name, _value(field, 0))
+            setattr(message, field.name, build_value(field, 0))
     return message
 
 
-def _value(field: FieldDescriptor, position: int) -> object:
+def build_value(field: FieldDescriptor, position: int = 0) -> object:
+    """Return a value for a scalar field that differs from its default."""
     number = field.number * 16 + position
     match field.cpp_type:
         case FieldDescriptor.CPPTYPE_STRING:
