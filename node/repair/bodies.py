@@ -9,7 +9,8 @@ it. It stays on the list of missing bodies until a copy appears or its message i
 that the disk fails to read is never deleted.
 
 A node that had no copy can fetch one later, whose source may then be deleted. The node is therefore
-asked again before a body counts as lost, and before its replica is replaced or deleted.
+asked again before a body counts as lost, and before its replica is replaced or deleted. For the
+same reason, a body counts as present only when it is durable.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ import asyncio
 import heapq
 import logging
 import time
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
 from contextlib import aclosing, suppress
 from functools import partial
 from itertools import islice
@@ -263,6 +264,7 @@ class BodyRepairer:
         """Read bodies again, and return those that are still needed, and the corrupt ones."""
         batch: _Batch = {}
         corrupt: set[Position] = set()
+        intact: list[Position] = []
         for position in positions:
             found = await read_local(self._store, group, position)
             if found is BodyFault.CORRUPT and self._are_frames_valid is None:
@@ -271,7 +273,7 @@ class BodyRepairer:
             if found is BodyFault.CORRUPT and not self._are_frames_valid:
                 found = BodyFault.UNREADABLE
             if isinstance(found, bytes):
-                self.missing.remove(group, position)
+                intact.append(position)
             elif body_match.is_needed(self._store, group, position):
                 if (entry := self.missing.add(group, position)) is not None:
                     entry.is_unreadable = found not in (BodyFault.ABSENT, BodyFault.CORRUPT)
@@ -283,7 +285,16 @@ class BodyRepairer:
                 self._forget(group, position)
                 if found is BodyFault.CORRUPT:
                     self._discard_if_corrupt(group, position)
+        # A reader, a restore or a snapshot may have stored these bodies a moment ago.
+        await self._confirm_present(group, intact)
         return batch, corrupt
+
+    async def _confirm_present(self, group: GroupId, positions: Collection[Position]) -> None:
+        """Flush stored bodies, and only then take them off the list of missing ones."""
+        if positions:
+            await self._runtime.wait_durable()
+        for position in positions:
+            self.missing.remove(group, position)
 
     def _forget(self, group: GroupId, position: Position) -> None:
         if position in self.missing.get(group):
@@ -361,9 +372,9 @@ class BodyRepairer:
                 is_stored = await self._store_if_matching(group, copy, candidates)
             if is_stored:
                 accepted[position] = copy.stored
-                self.missing.remove(group, position)
-                self.repaired += 1
+        await self._confirm_present(group, accepted)
         if accepted:
+            self.repaired += len(accepted)
             self.missing.expire_rejections(group, accepted.keys())
             log.error(
                 "shard %d: %d damaged or missing bodies have been replaced, such as body %d-%d",

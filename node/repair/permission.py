@@ -12,7 +12,8 @@ Each condition prevents one way of losing mail or stopping the shard:
   nodes that ask at once, at least one sees the other.
 - **Those that vote are a majority.** They have every committed entry, and keep the shard writable.
 - **One full replica is verified.** It has caught up, its node has read all of it, and it has
-  fetched the bodies that only the damaged replica had. That replica therefore holds no last copy.
+  fetched the bodies that only the damaged replica had. All of that is on its disk, so the damaged
+  replica holds no last copy.
 """
 
 from __future__ import annotations

@@ -131,6 +131,8 @@ class QuarantineRelease:
             named = " ".join(map(str, lacking))
             await self._copies.keep_quarantine(f"shards {named} lack bodies that it may have")
         else:
+            # A power loss must not take the rebuilt data together with the old.
+            await self._runtime.wait_durable()
             await run_in_thread(quarantine.drop, self._directory)
             if self._complete_checks >= COMPLETE_CHECKS:
                 outcome = "all damaged data on this node has been restored from its peers"

@@ -44,6 +44,7 @@ class ReplicaVerifier:
         throttle: Throttle,
         on_damaged: Callable[[GroupId, str], Awaitable[None]],
     ) -> None:
+        self._runtime = runtime
         self._store = runtime.store
         self._replicas = runtime.replicas
         self._bodies = bodies
@@ -102,4 +103,6 @@ class ReplicaVerifier:
             await self._on_damaged(group, str(error))
             return False
         await self._bodies.run_round()
+        # A replica applies committed entries before its own disk has them.
+        await self._runtime.wait_durable()
         return True

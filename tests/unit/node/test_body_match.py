@@ -60,6 +60,7 @@ def build_repairer(store: NodeStore, *copies: repair_pb2.FoundBody) -> BodyRepai
         store=store,
         replicas={GROUP: SimpleNamespace(is_witness=False, applied_index=1)},
         host=SimpleNamespace(configuration=view.members),
+        wait_durable=AsyncMock(),
     )
     response = repair_pb2.ReadBodiesResponse(copies=copies, searched=1)
     peers = SimpleNamespace(list_nodes=lambda: [2, 3], read_bodies=AsyncMock(return_value=response))
@@ -120,6 +121,24 @@ async def test_an_unapplied_entry_accepts_only_its_own_body(
     repairer.report(GROUP, POSITION)
     await repairer.run_round()
     assert store.body(GROUP, *POSITION) == expected
+
+
+@pytest.mark.parametrize("is_fetched", [True, False], ids=["fetched", "stored by a restore"])
+async def test_a_body_counts_as_missing_until_it_is_durable(
+    store: NodeStore, is_fetched: bool
+) -> None:
+    """Another node deletes its copy as soon as this one no longer announces the body."""
+    if is_fetched:
+        store.discard_body(keys.body(GROUP, store.generation(GROUP), *POSITION))
+    repairer = build_repairer(store, build_copy(BODY))
+    repairer.missing.add(GROUP, POSITION)
+    seen_at_flush = []
+    repairer._runtime.wait_durable.side_effect = lambda: seen_at_flush.append(
+        (store.body(GROUP, *POSITION), repairer.announce(GROUP, 2))
+    )
+    await repairer.run_round()
+    assert seen_at_flush == [(BODY, [POSITION])]
+    assert not repairer.announce(GROUP, 2)
 
 
 async def test_an_unreadable_body_is_kept_although_no_peer_has_it(

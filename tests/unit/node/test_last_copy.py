@@ -32,8 +32,14 @@ async def test_a_replica_is_not_verified_while_the_damaged_one_may_have_a_body(
         store.create_group(GROUP, REPLICA, INITIAL_CONFIGURATION)
         runtime = Mock(store=store, replicas={GROUP: Mock(read=AsyncMock())})
         verifier = ReplicaVerifier(runtime, repairer, Throttle(BackgroundBudget()), AsyncMock())
+        replies_at_flush = []
+        runtime.wait_durable = AsyncMock(
+            side_effect=lambda: replies_at_flush.append(verifier.request(GROUP, 3))
+        )
+        assert not verifier.request(GROUP, 3)
         assert not verifier.request(GROUP, DAMAGED_NODE)
         await verifier.run_round()
+    assert replies_at_flush == [False, True], "each node is told only after a flush"
     assert not verifier.request(GROUP, DAMAGED_NODE)
     searched_nodes.add(DAMAGED_NODE)
     assert verifier.request(GROUP, DAMAGED_NODE)
@@ -61,7 +67,12 @@ async def test_a_quarantine_stays_while_its_shard_lacks_a_body(tmp_path: Path, i
         release = QuarantineRelease(
             tmp_path,
             view=Mock(configuration_version=lambda _: 1),
-            runtime=Mock(store=store, replicas={}, host=Mock(configuration=lambda _: None)),
+            runtime=Mock(
+                store=store,
+                replicas={},
+                host=Mock(configuration=lambda _: None),
+                wait_durable=AsyncMock(),
+            ),
             digests=Mock(are_bodies_missing=lambda _: is_lacking),
             copies=Mock(survey=AsyncMock(return_value=survey)),
             bodies=Mock(missing={}),
@@ -88,10 +99,14 @@ async def test_a_quarantine_is_deleted_early_only_if_that_is_necessary_and_safe(
     with closing(NodeStore.open(tmp_path, cluster_id="c1", node=1)) as store:
         store.create_group(GROUP, REPLICA, INITIAL_CONFIGURATION, rejoining=True, lost=True)
         copy_space = SimpleNamespace(measure_available_bytes=lambda: available_bytes)
+        reasons_at_flush = []
+        flush = AsyncMock(
+            side_effect=lambda: reasons_at_flush.append(quarantine.read_reason(tmp_path))
+        )
         release = QuarantineRelease(
             tmp_path,
             view=Mock(),
-            runtime=Mock(store=store, replicas={}, copy_space=copy_space),
+            runtime=Mock(store=store, replicas={}, copy_space=copy_space, wait_durable=flush),
             digests=Mock(are_bodies_missing=lambda _: False),
             copies=Mock(survey=AsyncMock(return_value=SurveyResult())),
             bodies=Mock(missing={}),
@@ -100,3 +115,4 @@ async def test_a_quarantine_is_deleted_early_only_if_that_is_necessary_and_safe(
         await release.begin("a table is damaged")
         assert await release.run_round((), is_in_the_way=is_in_the_way) is is_released
     assert (quarantine.read_reason(tmp_path) is None) is is_released
+    assert reasons_at_flush == ["a table is damaged"] * is_released
