@@ -106,6 +106,24 @@ test-repeat: $(VENV) ## repeat your new and changed tests beside a CPU load (ROU
 	@exec $(BIN)/python -m tools.suites repeat $(if $(SINCE),--since $(SINCE)) \
 		$(if $(ROUNDS),--rounds $(ROUNDS)) $(PATHS)
 
+# Pass a variable as an option if it is set: $(call option,since,SINCE).
+option = $(if $($(2)),--$(1)="$($(2))")
+
+.PHONY: test-changed
+test-changed: $(VENV) ## run the tests that execute your changed code, in about two minutes (SINCE, PATHS, LIMIT)
+	@exec $(BIN)/python -m tools.impact changed --workers $(WORKERS) $(call option,since,SINCE) \
+		$(call option,limit,LIMIT) $(PATHS)
+
+.PHONY: mutate
+mutate: $(VENV) ## list the faults in your changed lines that no test catches (SINCE, PATHS, CRITICAL, SAMPLE, SEED)
+	@exec $(BIN)/python -m tools.mutation $(call option,since,SINCE) $(call option,critical,CRITICAL) \
+		$(call option,sample,SAMPLE) $(call option,seed,SEED) $(call option,tests,TESTS) \
+		$(call option,limit,LIMIT) $(call option,jobs,JOBS) $(if $(AGAIN),--again) $(PATHS)
+
+.PHONY: test-map
+test-map: $(VENV) ## record what the new and edited tests execute (PATHS=tests for all of them)
+	@exec $(BIN)/python -m tools.impact record --workers $(WORKERS) $(PATHS)
+
 .PHONY: test-costs
 test-costs: $(VENV) ## choose the tests of `make test` by what they execute and cost (PATHS=test files)
 	@$(PYTEST) -m 'not nightly' $(or $(PATHS),$(IN_PROCESS_TESTS)) --record-costs $(IN_PARALLEL)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import argparse
 import os
-import signal
 import subprocess
 import sys
 from collections.abc import Sequence
@@ -13,7 +12,7 @@ from pathlib import Path
 
 from tools.suites import advice, makefile, repeat, slices
 from tools.suites.catalog import Catalog, Target, read_catalog
-from tools.suites.runner import SuiteRun, TreeChangedError
+from tools.suites.runner import SuiteRun, TreeChangedError, interrupt_on_signals
 
 JOBS_PER_CORE = 2
 
@@ -42,7 +41,7 @@ def repeat_changed_tests(_catalog: Catalog, options: argparse.Namespace) -> int:
     node_ids = options.paths or repeat.list_changed_tests(options.since)
     if not node_ids:
         raise ValueError("no test has changed; set SINCE=revision or PATHS=test files")
-    _interrupt_on_signals()
+    interrupt_on_signals()
     return repeat.repeat_tests(node_ids, options.rounds)
 
 
@@ -95,17 +94,11 @@ def _choose_slices(catalog: Catalog, options: argparse.Namespace) -> list[Target
 def _run_suites(targets: Sequence[Target], options: argparse.Namespace) -> int:
     if options.jobs < 1:
         raise ValueError("JOBS must be at least 1")
-    _interrupt_on_signals()
+    interrupt_on_signals()
     # Every start of pytest would otherwise compile its tests again.
     os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
     has_passed = SuiteRun(targets, options.jobs, options.level).run()
     return 0 if has_passed else 1
-
-
-def _interrupt_on_signals() -> None:
-    # The tests have process groups of their own, so they would outlive a runner that is terminated.
-    for each in (signal.SIGHUP, signal.SIGINT, signal.SIGTERM):
-        signal.signal(each, signal.default_int_handler)
 
 
 def main(arguments: Sequence[str]) -> int:

@@ -48,10 +48,13 @@ class Suite:
 
 @dataclass(frozen=True, slots=True)
 class Catalog:
-    """The suites, and the paths after whose change each benchmark is worth running."""
+    """The contents of the list."""
 
     suites: Sequence[Suite]
+    # The paths after whose change each benchmark is worth running.
     benchmarks: dict[str, list[str]]
+    # The paths of each area of the code that can lose or expose mail.
+    critical_code: dict[str, list[str]]
 
     @property
     def targets(self) -> list[Target]:
@@ -67,7 +70,7 @@ def read_catalog(path: Path = LIST) -> Catalog:
             suites.append(_read_suite(name, entry))
         except TypeError as error:
             raise ValueError(f"{path}: the suite {name} is invalid: {error}") from error
-    catalog = Catalog(suites, document.get("benchmarks", {}))
+    catalog = Catalog(suites, document.get("benchmarks", {}), document.get("critical_code", {}))
     names = [each.name for each in catalog.targets]
     names += [each.name for each in suites if each.has_variants]
     for target in catalog.targets:

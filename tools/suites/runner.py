@@ -176,6 +176,12 @@ class SuiteRun:
         print(summary, end="")
 
 
+def interrupt_on_signals() -> None:
+    # The tests have process groups of their own, so they would outlive a runner that is terminated.
+    for each in (signal.SIGHUP, signal.SIGINT, signal.SIGTERM):
+        signal.signal(each, signal.default_int_handler)
+
+
 def _build_shared_files(targets: Sequence[Target]) -> None:
     """Make the prerequisites first, because two suites must not make the same one at once."""
     if builds := sorted({each for target in targets for each in target.builds}):
