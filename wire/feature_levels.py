@@ -494,6 +494,14 @@ UNGATED: Mapping[str, str] = MappingProxyType(
         "mailraft.internal.v1.AuditBodiesResponse.scan_error": "it is only displayed",
         "mailraft.internal.v1.BackupService.ReplaceBodies": "older nodes report no lost bodies",
         "mailraft.internal.v1.BackupService.RepairBodies": "a restore names the unchecked nodes",
+        "mailraft.internal.v1.ReadShardRequest.omit_unreadable_bodies": (
+            "an older node fails the read, and the backup tries the other replicas"
+        ),
+        "mailraft.internal.v1.ReadShardRequest.wanted_bodies": "they stay omitted from the backup",
+        "mailraft.internal.v1.ReadShardRequest.bodies_only": "the caller discards the state",
+        "mailraft.internal.v1.ReadShardResponse.omission": "it is sent only on request",
+        "mailraft.internal.v1.BackupStatus.omission": "it only raises an alarm",
+        "mailraft.internal.v1.ShardBackupStatus.omitted_bodies": "it only raises an alarm",
         "mailraft.internal.v1.BackupService.RecordBackup": "the time is only displayed",
         "mailraft.internal.v1.ReportResponse.last_backup_time_ms": "it is only displayed",
         "mailraft.internal.v1.BackupService.RecordStatus": "the status only raises alarms",
@@ -510,6 +518,8 @@ UNGATED: Mapping[str, str] = MappingProxyType(
         ),
         "mailraft.internal.v1.AuditBodiesResponse.cold": "older nodes have no cold bodies",
         "mailraft.internal.v1.ReadShardRequest.skip_lost_bodies": "older nodes have no cold bodies",
+        "mailraft.internal.v1.CheckPacksRequest.list_messages": "the list is only displayed",
+        "mailraft.internal.v1.CheckPacksResponse.reference": "it is sent only on request",
         "mailraft.internal.v1.PackService.CheckPacks": "older nodes have no packs",
         "mailraft.internal.v1.PackService.SalvagePacks": "older nodes have no packs",
         "mailraft.internal.v1.PackService.RestoreBodies": "older nodes have no packs",

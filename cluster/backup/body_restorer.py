@@ -11,7 +11,7 @@ import asyncio
 import logging
 import math
 import time
-from collections.abc import Collection, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass
 
 from mailraft.cluster.backup.body_search import BodySearch
@@ -68,15 +68,6 @@ class LostBodyRestorer:
             }
             for group, by_node in lost.items():
                 await self._restore_shard(group, by_node)
-
-    async def is_unrecoverable(self, group: int, positions: Collection[Position]) -> bool:
-        """Return whether neither a node nor the store has any of the bodies.
-
-        Those that the store has are restored first.
-        """
-        await self.step()
-        searches = self._searches.get(group, {})
-        return all(each in searches and searches[each].completed for each in positions)
 
     def _list_searches(self, group: int, by_node: _LostByNode) -> dict[Position, _SearchHistory]:
         known = self._searches.get(group, {})

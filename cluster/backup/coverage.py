@@ -83,6 +83,14 @@ class StoreCoverage:
             if gap.is_problem and gap.cause not in known_causes
         ]
 
+    def list_warnings(self) -> list[str]:
+        """Describe each of the other gaps."""
+        return [
+            f"the archive of {' '.join(f's{each}' for each in groups)} has a gap {gap.describe()}"
+            for groups, gap in self.merge_gaps()
+            if not gap.is_problem
+        ]
+
     def merge_gaps(self) -> list[tuple[list[int], CoverageGap]]:
         """Return the gaps in order with their shards, joining overlapping ones with one cause."""
         merged: list[tuple[list[int], CoverageGap]] = []

@@ -4,7 +4,7 @@ During a split, the backup has each account once, in the shard that owned it whe
 new shard reuses the bodies that were backed up for its parent.
 
 Every chunk that a backup reuses is read from the store first. The rows of a missing or damaged one
-are read from the cluster again.
+are read from the cluster again, and so are the bodies that the previous backup omits.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ import asyncio
 import datetime as dt
 import logging
 import secrets
-from collections.abc import Awaitable, Callable, Collection, Iterable
+from collections.abc import Awaitable, Callable, Container, Iterable
 from contextlib import AsyncExitStack, suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -22,6 +22,7 @@ from importlib.metadata import version
 import grpc
 from google.protobuf.json_format import MessageToDict
 
+from mailraft.cluster.backup.body_probe import READ_ERRORS, BodyProbeResult, probe_bodies
 from mailraft.cluster.backup.concurrency import call_in_thread, call_store, enter_store
 from mailraft.cluster.backup.format.archive import (
     LogArchive,
@@ -32,6 +33,7 @@ from mailraft.cluster.backup.format.archive import (
 from mailraft.cluster.backup.format.catalog import record_backups
 from mailraft.cluster.backup.format.chunks import ShardWriter, find_damage
 from mailraft.cluster.backup.format.envelope import BackupFileKind, DamagedBackupError
+from mailraft.cluster.backup.format.forced_marks import delete_forced_marks, write_forced_marks
 from mailraft.cluster.backup.format.history import compute_history
 from mailraft.cluster.backup.format.manifest import (
     BackupChunk,
@@ -58,6 +60,7 @@ from mailraft.wire import errors
 log = logging.getLogger(__name__)
 
 ATTEMPTS, RETRY_DELAY_S = 5, 1.0
+WANTED_BODIES_MAX = 20_000  # A node accepts this many positions in one request.
 # The number of shards that are read concurrently, from different nodes.
 CONCURRENT = 8
 CONCURRENT_CHECKS = 4
@@ -66,8 +69,6 @@ PASSES_MAX = 4
 _ID_FORMAT = "b-%Y%m%d-%H%M%S"
 
 ProgressCallback = Callable[[int], None]
-# Receives a shard and the positions of bodies, and returns whether all of them are lost for good.
-LossCheck = Callable[[int, Collection[tuple[int, int]]], Awaitable[bool]]
 
 
 async def create(
@@ -76,21 +77,24 @@ async def create(
     *,
     settings: admin_pb2.Settings | None = None,
     full: bool = False,
-    skip_lost: bool = False,
+    allow_incomplete: bool = False,
     bytes_per_s: int = 0,
     on_progress: ProgressCallback = lambda _: None,
     locked: bool = False,
     is_log_archived: bool = False,
-    is_unrecoverable: LossCheck | None = None,
+    restore_lost: Callable[[], Awaitable[None]] | None = None,
 ) -> BackupManifest:
     """Take a new backup of the cluster and return its manifest.
 
-    The manifest is written last, because its existence marks the backup as complete. With `full`,
+    The manifest is written last, because its existence marks the backup as finished. With `full`,
     the bodies of the previous backup are not reused. `bytes_per_s` limits the read rate per node,
     and `on_progress` is called with the number of bytes read. `locked` means that the caller
-    already holds the store's lock. With `skip_lost`, bodies that the cluster has lost are omitted.
-    Without it, only those are omitted that `is_unrecoverable` confirms. The manifest lists them.
-    `is_log_archived` means that a restore can bring all shards to the same point in time.
+    already holds the store's lock. `is_log_archived` means that a restore can bring all shards to
+    the same point in time.
+
+    With `allow_incomplete`, the bodies that no replica can read are omitted, and the caller must
+    report the manifest's `describe_omission`. `restore_lost` is called before they are given up.
+    Without it, only those bodies may be absent that the previous backup omits too.
 
     Raises StoreBusyError, StoreSharedError, DamagedBackupError, or MailraftError if a shard cannot
     be read or accounts keep being renamed.
@@ -104,6 +108,8 @@ async def create(
         cluster_id = nodes.map.cluster_id
         earlier, damaged = await call_store(store, list_intact_backups, store, cluster_id)
         parent = None if full else await call_store(store, find_parent, store, earlier, damaged)
+        if earlier and (forced := _find_forced_shards(nodes.map, earlier[-1])):
+            await call_store(store, write_forced_marks, store, cluster_id, forced)
         began_ms = ownership.clock.now_ms()
         last_name = max([*damaged, *(each.name for each in earlier)], default="")
         backup_id = generate_backup_id(began_ms, last_name.rpartition("/")[2])
@@ -112,7 +118,10 @@ async def create(
         reservation = BackupReservation(name, compute_tag(earlier[-1].name if earlier else ""))
         await stack.enter_async_context(enter_store(store, store.reserve(reservation)))
         options = pb.ReadShardRequest(
-            bytes_per_s=bytes_per_s, skip_lost_bodies=skip_lost, follows_splits=True
+            bytes_per_s=bytes_per_s,
+            skip_lost_bodies=allow_incomplete,
+            omit_unreadable_bodies=allow_incomplete,
+            follows_splits=True,
         )
         draft = BackupManifest(
             id=backup_id,
@@ -125,7 +134,7 @@ async def create(
             settings=MessageToDict(settings) if settings is not None else {},
         )
         run = _BackupRun(nodes, store, BackupLayout(nodes), draft, parent, options, on_progress)
-        run.is_unrecoverable = is_unrecoverable
+        run.restore_lost = restore_lost
         if parent is not None:
             run.damaged = await _find_damaged_bodies(store, parent)
         await _back_up_with_children(run, run.layout.slots)
@@ -135,6 +144,7 @@ async def create(
             _check_is_newer(manifest, earlier[-1])
         await call_store(store, store.put, manifest.name, manifest.encode())
         await call_store(store, record_backups, store, cluster_id, [*earlier, manifest])
+        await call_store(store, delete_forced_marks, store, manifest)
         await call_store(store, _repair_head, store, cluster_id)
         return manifest
 
@@ -171,6 +181,17 @@ class _ShardResult:
     configuration_version: int
     deletions: ShardDeletions
     last_slot: int
+    node: int
+
+
+@dataclass(frozen=True, slots=True)
+class _ShardBase:
+    """The part of a backup whose bodies a read of a shard reuses."""
+
+    manifest: BackupManifest
+    shard: ShardBackup
+    damaged: Container[str] = ()  # The names of its unusable body chunks.
+    asks_singly: bool = True  # Otherwise its omitted bodies are read with all later ones.
 
 
 class _DivergedHistoryError(Exception):
@@ -191,12 +212,14 @@ class _BackupRun:
     damaged: set[str] = field(default_factory=set)  # The parent's unusable body chunks.
     results: dict[int, _ShardResult] = field(default_factory=dict)
     new_bytes: int = 0
-    is_unrecoverable: LossCheck | None = None
+    restore_lost: Callable[[], Awaitable[None]] | None = None
 
-    async def may_omit(self, group: int, positions: Collection[tuple[int, int]]) -> bool:
-        if self.options.skip_lost_bodies:
-            return True
-        return self.is_unrecoverable is not None and await self.is_unrecoverable(group, positions)
+    def build_base(self, result: _ShardResult) -> _ShardBase:
+        """Return the base for another read of a shard, which only adds what the first one lacks."""
+        shard = result.shard
+        entry = {"id": shard.group, "configurationVersion": result.configuration_version}
+        manifest = replace(self.draft, cluster_map={"shards": [entry]}, shards=(shard,))
+        return _ShardBase(manifest, shard)
 
     def build_manifest(self) -> BackupManifest:
         cluster_map = self.layout.build_map()
@@ -225,6 +248,20 @@ async def _find_damaged_bodies(store: BackupStore, parent: BackupManifest) -> se
     # The default executor has at least five threads, and the log archive needs one of them.
     await run_concurrently((partial(check, each) for each in chunks), CONCURRENT_CHECKS)
     return damaged
+
+
+def _find_forced_shards(
+    cluster_map: cluster_pb2.ClusterMap, newest: BackupManifest
+) -> dict[int, int]:
+    """Return the history of each shard that had a forced recovery since a backup."""
+    histories = {
+        each.id: compute_history(0, each.configuration_version) for each in cluster_map.shards
+    }
+    return {
+        shard.group: histories[shard.group]
+        for shard in newest.shards
+        if histories.get(shard.group, 0) > newest.history(shard.group)
+    }
 
 
 def _check_is_newer(manifest: BackupManifest, newest: BackupManifest) -> None:
@@ -312,19 +349,50 @@ async def _roll_forward(
 
 
 async def _back_up_shard(run: _BackupRun, group: int) -> _ShardResult:
-    """Back up one shard, retrying with another replica if a read fails."""
+    """Back up one shard, and ask each other replica for the bodies that the first one lacks."""
     candidates = run.nodes.list_replica_nodes(group, leader_first=False)
-    parent = run.parent
+    result = await _read_from_any(run, group, candidates)
+    if not result.shard.omitted or not run.options.omit_unreadable_bodies:
+        return result
+    if run.restore_lost is not None:
+        await run.restore_lost()
+    # The first node comes last, because it may have repaired its damage by then.
+    start = candidates.index(result.node) + 1
+    for node in candidates[start:] + candidates[:start]:
+        with suppress(*READ_ERRORS, _DivergedHistoryError):
+            result = await _add_omitted(run, node, result)
+        if not result.shard.omitted:
+            break
+    return result
+
+
+async def _add_omitted(run: _BackupRun, node: int, result: _ShardResult) -> _ShardResult:
+    """Read a shard again if a replica may have bodies that the last read has omitted."""
+    shard = result.shard
+    base = run.build_base(result)
+    probe = await probe_bodies(run.nodes, node, shard.group, shard.omitted[:WANTED_BODIES_MAX])
+    if probe is BodyProbeResult.UNSUPPORTED:
+        base = replace(base, asks_singly=False)
+        await asyncio.sleep(RETRY_DELAY_S)  # The node is busy until it notices the cancellation.
+    elif probe is BodyProbeResult.NONE and len(shard.omitted) <= WANTED_BODIES_MAX:
+        return result
+    async with run.nodes.read_locks[node]:
+        return await _read_shard(run, node, shard.group, base)
+
+
+async def _read_from_any(run: _BackupRun, group: int, candidates: list[int]) -> _ShardResult:
+    """Read one shard, retrying with another replica if a read fails."""
+    base = _find_base(run, group)
     for attempt in range(ATTEMPTS):
         node = candidates[attempt % len(candidates)]
         try:
             async with run.nodes.read_locks[node]:
                 try:
-                    return await _read_shard(run, node, group, parent)
+                    return await _read_shard(run, node, group, base)
                 except _DivergedHistoryError:
-                    parent = None
-                    return await _read_shard(run, node, group, parent)
-        except (errors.MailraftError, grpc.aio.AioRpcError, DamagedBackupError) as error:
+                    base = None
+                    return await _read_shard(run, node, group, base)
+        except READ_ERRORS as error:
             if attempt == ATTEMPTS - 1:
                 if isinstance(error, grpc.aio.AioRpcError):
                     raise errors.from_rpc_error(error) from error
@@ -333,44 +401,57 @@ async def _back_up_shard(run: _BackupRun, group: int) -> _ShardResult:
     raise AssertionError("unreachable code: the last attempt must return or raise")
 
 
-def _find_base(
-    parent: BackupManifest, cluster_map: cluster_pb2.ClusterMap, group: int
-) -> ShardBackup | None:
+def _find_base(run: _BackupRun, group: int) -> _ShardBase | None:
     """Return the part of the previous backup that has a shard's earlier bodies."""
+    parent = run.parent
+    if parent is None:
+        return None
     if (own := parent.shard(group)) is not None:
-        return own
-    for ancestor, shared_index in iter_ancestors(cluster_map, group):
-        if (base := parent.shard(ancestor)) is not None:
+        return _ShardBase(parent, own, run.damaged)
+    for ancestor, shared_index in iter_ancestors(run.nodes.map, group):
+        if (shard := parent.shard(ancestor)) is not None:
             # After a split, both sides use the same log positions for different mail.
-            return base if base.index <= shared_index else None
+            return _ShardBase(parent, shard, run.damaged) if shard.index <= shared_index else None
     return None
 
 
+def _build_request(run: _BackupRun, group: int, base: _ShardBase | None) -> pb.ReadShardRequest:
+    """Return a request for the state, and for all bodies that the base cannot supply."""
+    request = pb.ReadShardRequest(group=group)
+    request.MergeFrom(run.options)
+    if base is None:
+        return request
+    shard = base.shard
+    lost = [each.first_index for each in shard.body_chunks if each.name in base.damaged]
+    count = WANTED_BODIES_MAX if base.asks_singly else 0
+    for index, ordinal in shard.omitted[:count]:
+        request.wanted_bodies.add(index=index, ordinal=ordinal)
+    if len(shard.omitted) > count:
+        lost.append(shard.omitted[count][0])
+    request.bodies_above = min(lost, default=shard.index + 1) - 1
+    return request
+
+
 async def _read_shard(
-    run: _BackupRun, node: int, group: int, parent: BackupManifest | None
+    run: _BackupRun, node: int, group: int, base: _ShardBase | None
 ) -> _ShardResult:
     """Read one shard from one node into the backup store.
 
-    Raises _DivergedHistoryError if the parent backup cannot be used as the base of this incremental
-    backup.
+    Raises _DivergedHistoryError if the shard had a forced recovery since the base.
     """
     nodes = run.nodes
     store = run.store
-    base = _find_base(parent, nodes.map, group) if parent is not None else None
-    request = pb.ReadShardRequest(group=group)
-    request.MergeFrom(run.options)
-    if base is not None:
-        lost = (each.first_index - 1 for each in base.body_chunks if each.name in run.damaged)
-        request.bodies_above = min(lost, default=base.index)
-    read = nodes.read_shard(node, request)
+    read = nodes.read_shard(node, _build_request(run, group, base))
     try:
         await read.begin()
         version = nodes.resolve_version(group, node, read.configuration_version)
         history = compute_history(read.applied.index, version)
-        if base is not None and find_reusable_shard(parent, base.group, history) is None:
+        if base is not None and not find_reusable_shard(base.manifest, base.shard.group, history):
             raise _DivergedHistoryError
         owned = {each for each in run.layout.slots[group] if each <= read.last_slot}
-        writer = ShardWriter(store, group, read.applied, base, run.draft.name, owned, run.damaged)
+        earlier = None if base is None else base.shard
+        damaged = () if base is None else base.damaged
+        writer = ShardWriter(store, group, read.applied, earlier, run.draft.name, owned, damaged)
         deletions = ShardDeletions(read.time_ms, owned)
         async for family, rows in read.iter_rows():
             if family == STATE_FAMILY:
@@ -379,11 +460,17 @@ async def _read_shard(
             run.on_progress(sum(len(key) + len(value) for key, value in rows))
         shard = await call_store(store, writer.finish)
         run.new_bytes += writer.new_bytes
-        if writer.missing_bodies and not await run.may_omit(group, writer.missing_bodies):
+        if writer.missing_bodies and not run.options.omit_unreadable_bodies:
             raise errors.DataLossError(
                 f"node {node} lacks {len(writer.missing_bodies)} bodies of shard {group}; run "
-                "`mailraft check repair`, or back up everything else with --skip-lost-bodies"
+                "`mailraft check repair`"
             )
-        return _ShardResult(shard, version, deletions, read.last_slot)
+        if shard.omitted and read.omission.cause:
+            shard = replace(
+                shard,
+                omission_cause=read.omission.cause,
+                is_omission_temporary=read.omission.is_temporary,
+            )
+        return _ShardResult(shard, version, deletions, read.last_slot, node)
     finally:
         read.cancel()

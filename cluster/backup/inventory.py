@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Container, Iterator, Mapping
 from functools import partial
 
 from mailraft.cluster.backup.concurrency import read_ahead
@@ -15,6 +15,7 @@ from mailraft.cluster.backup.format.archive import (
 from mailraft.cluster.backup.format.catalog import format_catalog_name, read_catalog
 from mailraft.cluster.backup.format.chunks import read_chunk
 from mailraft.cluster.backup.format.envelope import BackupFileKind, DamagedBackupError, unseal
+from mailraft.cluster.backup.format.forced_marks import describe_abandoned, find_abandoned
 from mailraft.cluster.backup.format.manifest import (
     ShardBackup,
     format_head_name,
@@ -69,6 +70,16 @@ class StoreInventory:
             if chunk.name in self.damaged:
                 return self.damaged[chunk.name]
         return self.failed.get((manifest_name, shard.group), "")
+
+    def list_incomplete(self, ids: Container[str] = ()) -> list[str]:
+        """Describe what the newest backup lacks of the cluster's mail, and what `ids` omit."""
+        manifests = self.backups.manifests
+        if not manifests:
+            return []
+        newest = manifests[-1]
+        chosen = [each for each in manifests if each is newest or each.id in ids]
+        omissions = [each.describe_omission() for each in chosen if each.omitted_bodies]
+        return [*omissions, *map(describe_abandoned, sorted(find_abandoned(self.store, newest)))]
 
     def _check_sizes(self) -> None:
         sizes_min: dict[str, int] = {}

@@ -1,44 +1,49 @@
-"""Finds the old backups that a prune must keep, because the newest one omits bodies that they have.
-
-A backup omits a body only if the cluster has lost it, so such an old backup has its last copy.
-"""
+"""Finds what a prune must keep, because only old files have a body that a kept backup omits."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
-
-from google.protobuf.json_format import ParseDict
+from collections import defaultdict
+from collections.abc import Sequence
 
 from mailraft.cluster.backup.body_search import BodySearch
 from mailraft.cluster.backup.format.manifest import BackupManifest
 from mailraft.cluster.backup.format.store import BackupStore
-from mailraft.v1 import cluster_pb2
+from mailraft.node.mailstore.cold.rows import Position
 
 
 class LastCopyFinder:
     """Searches a cluster's backups, which are sorted oldest first, and then its archived log."""
 
-    def __init__(self, store: BackupStore, backups: Sequence[BackupManifest]) -> None:
-        self._store = store
+    def __init__(
+        self, store: BackupStore, backups: Sequence[BackupManifest], kept: Sequence[BackupManifest]
+    ) -> None:
         self._backups = backups
-        self._searches = list(self._create_searches())
+        self._kept = kept
+        omitted = defaultdict[int, set[Position]](set)
+        for manifest in kept:
+            for shard in manifest.shards:
+                if shard.omitted:
+                    omitted[shard.group].update(shard.omitted)
+        self._searches = [
+            BodySearch(store, backups[-1].parse_map(), group, positions)
+            for group, positions in omitted.items()
+        ]
 
     def find_backups(self) -> set[str]:
-        """Return the IDs of the newest backups that have the omitted bodies."""
+        """Return the IDs of the newest other backups that have bodies which all kept ones lack."""
+        kept_ids = {each.id for each in self._kept}
+        others = [each for each in self._backups if each.id not in kept_ids]
         holders = set[str]()
         for search in self._searches:
-            seen = set[str]()
-            for manifest in reversed(self._backups):
-                for chunk in search.list_chunks(manifest):
-                    if chunk.name not in seen and (found := search.read_chunk(chunk)):
-                        search.wanted -= found.keys()
-                        holders.add(manifest.id)
-                    seen.add(chunk.name)
-        return holders
+            for manifest, found in search.iter_backups([*others, *self._kept]):
+                if found:
+                    search.wanted -= found.keys()
+                    holders.add(manifest.id)
+        return holders - kept_ids
 
-    def find_log_bases(self, segments: Sequence[str]) -> set[str]:
-        """Return the IDs of the backups after which the segments have a body that no backup has."""
-        bases = set[str]()
+    def find_log_bases(self, segments: Sequence[str]) -> dict[str, set[str]]:
+        """Return the segments with a body that no backup has, and the backups that precede them."""
+        bases = defaultdict[str, set[str]](set)
         for search in self._searches:
             for name in segments:
                 if not search.wanted:
@@ -46,20 +51,12 @@ class LastCopyFinder:
                 for position in search.read_segment(name):
                     search.wanted.remove(position)
                     base = search.find_preceding(self._backups, position) or self._backups[0]
-                    bases.add(base.id)
+                    bases[name].add(base.id)
         return bases
-
-    def _create_searches(self) -> Iterator[BodySearch]:
-        for newest in self._backups[-1:]:
-            for shard in newest.shards:
-                if shard.omitted:
-                    cluster_map = cluster_pb2.ClusterMap()
-                    ParseDict(newest.cluster_map, cluster_map, ignore_unknown_fields=True)
-                    yield BodySearch(self._store, cluster_map, shard.group, shard.omitted)
 
 
 def describe_last_copies(backup_ids: Sequence[str]) -> str:
     return (
-        f"kept {' '.join(backup_ids)} for the last copies of bodies that the newest backup omits; "
-        "restore the accounts that `mailraft backup verify` names, and take a backup with --full"
+        f"kept {' '.join(backup_ids)} for the last copies of bodies that a newer backup omits; "
+        "`mailraft backup verify` names their messages"
     )

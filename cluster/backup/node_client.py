@@ -85,6 +85,7 @@ class ShardRead:
         self.time_ms = 0  # The rows include every write that was acknowledged before this time.
         self.configuration_version = 0  # 0 if the node's release does not report it.
         self.last_slot = SLOTS - 1  # The rows of higher slots are foreign.
+        self.omission = pb.BodyOmission()  # This is known after the last row.
 
     async def begin(self) -> None:
         first = await self._read(READ_BEGIN_S_MAX)
@@ -107,6 +108,9 @@ class ShardRead:
             response = await self._read(READ_PACK_S_MAX)
             if not isinstance(response, pb.ReadShardResponse):
                 raise await self._build_stream_error()
+            if response.HasField("omission"):
+                self.omission = response.omission
+                continue
             if response.HasField("end"):
                 totals = snapshot_pb2.SnapshotEnd(
                     pack_count=count, row_count=row_count, crc32c=checksum
@@ -236,7 +240,8 @@ class BackupNodeClient:
         `archived_index`, which allows the nodes to compact their logs through that index.
 
         The result is a gap if no replica that responds has them. Waiting for a node that is down
-        would leave all later mail unprotected. Raises MailraftError if no replica responds.
+        would leave all later mail unprotected. Raises MailraftError if no replica responds, and
+        DataLossError if all those that respond cannot read the entries.
         """
         request = pb.ReadLogRequest(
             group=group,
@@ -247,18 +252,18 @@ class BackupNodeClient:
             archived_index=archived_index,
             keep_position=archived_index is None,
         )
-        failure: errors.MailraftError | None = None
+        failures: list[errors.MailraftError] = []
         gap: LogRead | None = None
         for node in self.list_replica_nodes(group, leader_first=True):
             try:
                 result = await self._read_log(node, request)
             except grpc.aio.AioRpcError as error:
                 self._unresponsive.add(node)
-                failure = errors.from_rpc_error(error)
+                failures.append(errors.from_rpc_error(error))
                 continue
             except errors.MailraftError as error:
                 self._unresponsive.add(node)
-                failure = error
+                failures.append(error)
                 continue
             self._unresponsive.discard(node)
             if not result.gap:
@@ -266,7 +271,10 @@ class BackupNodeClient:
             gap = result
         if gap is not None:
             return gap
-        raise failure or errors.UnavailableError(f"shard {group} has no replica")
+        for failure in failures:
+            if isinstance(failure, errors.DataLossError):
+                raise failure
+        raise failures[-1] if failures else errors.UnavailableError(f"shard {group} has no replica")
 
     async def _read_log(self, node: int, request: pb.ReadLogRequest) -> LogRead:
         result = LogRead()

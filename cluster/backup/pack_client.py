@@ -10,6 +10,7 @@ import grpc
 
 from mailraft.cluster.backup.node_client import BackupNodeClient
 from mailraft.internal.v1 import pack_service_pb2 as pb
+from mailraft.internal.v1.audit_service_pb2 import LostReference
 from mailraft.internal.v1.pack_service_pb2_grpc import PackServiceStub
 from mailraft.node.mailstore.cold.rows import Position
 from mailraft.wire import errors
@@ -30,6 +31,8 @@ class ShardPacks:
     packs: int = 0
     read_packs: int = 0
     lost: list[pb.LostPack] = field(default_factory=list)
+    # The first messages in those packs, if they were asked for.
+    references: list[LostReference] = field(default_factory=list)
 
 
 class PackClient:
@@ -38,17 +41,24 @@ class PackClient:
     def __init__(self, nodes: BackupNodeClient) -> None:
         self.nodes = nodes
 
-    async def check(self, group: int, *, read: bool = False) -> ShardPacks:
+    async def check(
+        self, group: int, *, read: bool = False, list_messages: bool = False
+    ) -> ShardPacks:
         """Find the lost packs of a shard. With `read`, every cold body is verified."""
-        request = pb.CheckPacksRequest(group=group, read=read)
+        request = pb.CheckPacksRequest(group=group, read=read, list_messages=list_messages)
 
         async def send(node: int) -> ShardPacks:
-            lost: list[pb.LostPack] = []
+            result = ShardPacks()
             try:
                 async for response in self._get_stub(node).CheckPacks(request, timeout=SHARD_S_MAX):
                     if response.HasField("totals"):
-                        return ShardPacks(response.totals.packs, response.totals.read_packs, lost)
-                    lost.append(response.lost)
+                        result.packs = response.totals.packs
+                        result.read_packs = response.totals.read_packs
+                        return result
+                    if response.HasField("reference"):
+                        result.references.append(response.reference)
+                    else:
+                        result.lost.append(response.lost)
             except grpc.aio.AioRpcError as error:
                 if error.code() == grpc.StatusCode.UNIMPLEMENTED:
                     return ShardPacks()  # A node before 0.5.0 has no cold bodies.

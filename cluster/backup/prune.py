@@ -49,7 +49,7 @@ class PruneResult:
     segments: int
     freed_bytes: int
     kept: int
-    # The backups that were kept only for the last copies of bodies that the newest one omits.
+    # The backups that were kept only for the last copies of bodies that a newer one omits.
     last_copies: tuple[str, ...] = ()
 
 
@@ -71,7 +71,7 @@ def prune(
     At least one backup is kept, and so is everything that an unfinished backup needs. The newest
     backup is read first. If the caller has just taken it and passes it as `verified_id`, the chunks
     that it has reused are not read again. With `drop_damaged`, the other backups are read too, and
-    removed if they are damaged. The last copy of a body that the newest backup omits is kept.
+    removed if they are damaged. The last copy of a body that a kept backup omits is kept too.
 
     Raises StoreBusyError if the store is locked, and StoreSharedError if a copy of the cluster has
     used it, unless `force` ends that conflict. Raises DamagedBackupError or BackupKeyError, and
@@ -158,14 +158,19 @@ def _find_obsolete(
     long_term: set[str],
 ) -> _ObsoleteFiles:
     """Return what can be removed if the `logged` backups keep their log, and `long_term` do not."""
-    finder = LastCopyFinder(store, own)
     wanted = long_term | {each.id for each in logged}
-    last_copies = finder.find_backups() - wanted
+    finder = LastCopyFinder(store, own, [each for each in own if each.id in wanted])
+    last_copies = finder.find_backups()
     segments, lost = _find_obsolete_segments(store, cluster_id, logged)
     if bases := finder.find_log_bases(segments):
-        last_copies |= bases
-        logged = [each for each in own if each in logged or each.id in bases]
+        base_ids = set[str]().union(*bases.values())
+        last_copies |= base_ids
+        logged = [each for each in own if each in logged or each.id in base_ids]
         segments, lost = _find_obsolete_segments(store, cluster_id, logged)
+        # No backup precedes a segment from before the oldest one.
+        if (first_needed := min(bases)) in segments:
+            segments = segments[: segments.index(first_needed)]
+            lost = []
     removed = [each for each in own if each.id not in wanted and each.id not in last_copies]
     return _ObsoleteFiles(removed, segments, lost, last_copies)
 

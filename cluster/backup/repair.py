@@ -22,7 +22,7 @@ from mailraft.cluster.backup.format.archive import (
     parse_segment_time_ms,
 )
 from mailraft.cluster.backup.format.history import compute_history
-from mailraft.cluster.backup.format.manifest import format_log_prefix
+from mailraft.cluster.backup.format.manifest import BackupManifest, format_log_prefix
 from mailraft.cluster.backup.format.segment_name import generate_segment_name, parse_link
 from mailraft.cluster.backup.format.store import NotStoredError
 from mailraft.cluster.backup.node_client import BackupNodeClient
@@ -84,6 +84,11 @@ class StoreRepair:
         self._last_segment = ""  # The end of the archive before the last survey.
         self._is_damage_confirmed = False  # A survey has followed its discovery.
         self._unfillable: set[tuple[str, str]] = set()
+
+    @property
+    def manifests(self) -> list[BackupManifest]:
+        """The intact backups that the last survey has found, oldest first."""
+        return self._scrubber.manifests
 
     async def load(self) -> None:
         await call_in_thread(self._scrubber.load)

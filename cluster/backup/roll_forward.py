@@ -113,6 +113,12 @@ class BackupRollForward:
             for pack in source.packs():
                 writer.add_rows(pack.family, decode_rows(f"shard {shard.group}", pack))
         advanced = writer.finish()
+        if advanced.omitted:
+            advanced = replace(
+                advanced,
+                omission_cause=shard.omission_cause,
+                is_omission_temporary=shard.is_omission_temporary,
+            )
         return advanced, writer.new_bytes
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Container, Iterator
+from collections.abc import Callable, Container, Iterator
 from dataclasses import dataclass, field
 
 from google.protobuf.message import DecodeError
@@ -23,7 +23,7 @@ from mailraft.node.common.interfaces import Entry, EntryKind
 from mailraft.node.engine import keys
 from mailraft.node.engine.snapshot import BODY_FAMILY, SnapshotPack
 from mailraft.node.mailstore.queries.documents import scan_documents
-from mailraft.wire import bodies
+from mailraft.wire import bodies, tokens
 
 # The number of affected accounts to list by name; the rest are only counted.
 LISTED_ACCOUNTS_MAX = 5
@@ -72,7 +72,21 @@ class RowCounter:
             )
 
 
-def find_unreadable(shard: RestoredShard, above: int = 0) -> Iterator[str]:
+@dataclass(frozen=True, slots=True)
+class UnreadableMessage:
+    """A message whose body cannot be restored."""
+
+    account: str
+    message: str  # Its ID.
+    mailboxes: list[str]
+    description: str
+
+
+def find_unreadable(
+    shard: RestoredShard,
+    above: int = 0,
+    on_message: Callable[[UnreadableMessage], None] = lambda _: None,
+) -> Iterator[str]:
     """Yield a description of each problem that would prevent a full restore of the shard.
 
     Only the bodies of log entries after the index `above` are read.
@@ -90,8 +104,10 @@ def find_unreadable(shard: RestoredShard, above: int = 0) -> Iterator[str]:
     affected: list[str] = []
     for account_id in iter_account_ids(shard):
         try:
-            if not _is_intact(shard, account_id, bad):
-                affected.append(account_id)
+            for message in _iter_unreadable(shard, account_id, bad):
+                on_message(message)
+                if account_id not in affected[-1:]:
+                    affected.append(account_id)
         except (DecodeError, DamagedBackupError) as error:
             yield f"account {account_id!r} cannot be read: {error}"
     if bad or affected:
@@ -107,8 +123,10 @@ def find_unreadable(shard: RestoredShard, above: int = 0) -> Iterator[str]:
         )
 
 
-def _is_intact(shard: RestoredShard, account_id: str, bad: set[tuple[int, int]]) -> bool:
-    """Return whether every message of the account has an undamaged body with the right hash and
+def _iter_unreadable(
+    shard: RestoredShard, account_id: str, bad: set[tuple[int, int]]
+) -> Iterator[UnreadableMessage]:
+    """Yield each message of the account that lacks an undamaged body with the right hash and
     size. Raises DamagedBackupError if one of its documents cannot be read.
     """
     account = read_account(shard, account_id)
@@ -123,8 +141,12 @@ def _is_intact(shard: RestoredShard, account_id: str, bad: set[tuple[int, int]])
             message.sha256,
             message.size_bytes,
         ):
-            return False
-    return True
+            yield UnreadableMessage(
+                account_id,
+                tokens.format_message_id(message.message),
+                account.list_paths(message),
+                f"{account_id}, {account.describe_message(message)}",
+            )
 
 
 def check_bodies(entry: Entry) -> None:

@@ -19,9 +19,11 @@ from dataclasses import dataclass, field
 from functools import partial
 
 from mailraft.cluster.backup.body_restorer import LostBodyRestorer
+from mailraft.cluster.backup.completion import BackupCompletion
 from mailraft.cluster.backup.concurrency import call_store
 from mailraft.cluster.backup.format.archive import IDLE_HEAD_S, ArchivePosition, LogArchive
 from mailraft.cluster.backup.format.envelope import DamagedBackupError
+from mailraft.cluster.backup.format.forced_marks import write_forced_marks
 from mailraft.cluster.backup.format.history import compute_history
 from mailraft.cluster.backup.format.manifest import BackupManifest, list_intact_backups
 from mailraft.cluster.backup.format.store import BackupStore, StoreBusyError, StoreUnavailableError
@@ -58,6 +60,7 @@ BEGIN, GAP, SCHEDULED = (
     "scheduled backup",
 )
 UNREADABLE = "no replica could read a part of the log"
+INCOMPLETE = "bodies that the last backup omits are readable again"
 DAMAGED = "the store could not restore the current state"
 FORCED = (
     "a shard had a forced recovery; the data that it lost is archived up to this point: "
@@ -74,6 +77,8 @@ class ArchiveProgress:
     stored_bytes: int
     behind_s: float  # The lag of the furthest-behind shard; infinite if one was never read.
     failed: dict[int, str]  # For each shard whose new mail is not restorable, the reason.
+    # For each shard of which the newest backup omits bodies, their number.
+    omitted_bodies: dict[int, int] = field(default_factory=dict)
 
 
 @dataclass(slots=True)
@@ -99,6 +104,7 @@ class LogArchiver:
     _timer: BackupTimer = field(init=False)
     _pruning: ScheduledPrune = field(init=False)
     _repair: StoreRepair = field(init=False)
+    _completion: BackupCompletion = field(init=False)
     # This protects the positions and the buffer, which the end of a base backup changes too.
     _mutex: asyncio.Lock = field(default_factory=asyncio.Lock)
     _ownership: StoreOwnership = field(init=False)
@@ -128,6 +134,7 @@ class LogArchiver:
         self._ownership = StoreOwnership(self.nodes, self.store)
         self._timer = BackupTimer(self.store, cluster_id, self._ownership.clock)
         self._pruning = ScheduledPrune(self.store, cluster_id)
+        self._completion = BackupCompletion(self.nodes)
         self._repair = StoreRepair(
             self.nodes,
             self._archive,
@@ -167,12 +174,18 @@ class LogArchiver:
     async def verify_step(self) -> None:
         """Verify the next files of the store. A later `step` takes a backup if that is needed."""
         await self._repair.step()
+        for manifest in self._repair.manifests[-1:]:  # Another process may have taken a backup.
+            self._completion.record(manifest)
 
     def build_status(self) -> backup_status_pb2.BackupStatus:
         findings = self._repair.findings
+        newest = self._completion.newest
+        omission = "" if newest is None else newest.describe_omission()[:PROBLEM_CHARACTERS_MAX]
+        omitted = self._completion.count_omitted()
         status = backup_status_pb2.BackupStatus(
             prune_problem=self._pruning.problem[:PROBLEM_CHARACTERS_MAX],
-            backup_problem=self._backup_problem[:PROBLEM_CHARACTERS_MAX],
+            backup_problem=self._backup_problem[:PROBLEM_CHARACTERS_MAX] or omission,
+            omission=omission,
             damaged_files=len(findings.lost_files),
             damaged_name=next(iter(findings.lost_files), ""),
         )
@@ -187,6 +200,7 @@ class LogArchiver:
                 has_open_gap=group in unrestorable,
                 gaps=findings.gaps[group],
                 is_damaged=group in findings.damaged,
+                omitted_bodies=omitted.get(group, 0),
             )
         return status
 
@@ -203,6 +217,7 @@ class LogArchiver:
         await self._repair.load()
         self._add_children()
         if manifests:
+            self._completion.record(manifests[-1])
             # A shard that is not yet archived starts after the newest backup.
             self._positions = collect_positions(manifests[-1]) | self._positions
         self._add_children()
@@ -261,11 +276,7 @@ class LogArchiver:
         async with self._mutex:
             start_s = time.monotonic()
             reads = await self._poll()
-            self._forced = {
-                group
-                for group, read in reads.items()
-                if _get_read_history(read) > self._get_archived_history(group)
-            }
+            await self._find_forced(reads)
             gaps = {group for group, read in reads.items() if read.gap} - self._forced
             self._has_backlog = False
             for group in reads.keys() - self._forced - gaps:
@@ -279,6 +290,20 @@ class LogArchiver:
                 await self._confirm_and_flush()
             if skipped:
                 await self._skip_gaps(skipped)
+
+    async def _find_forced(self, reads: dict[int, LogRead]) -> None:
+        """Update `_forced`, and mark each new forced recovery in the store."""
+        histories = {
+            group: _get_read_history(read)
+            for group, read in reads.items()
+            if _get_read_history(read) > self._get_archived_history(group)
+        }
+        new = {group: each for group, each in histories.items() if group not in self._forced}
+        self._forced = set(histories)
+        if new:
+            await self._ownership.confirm(RENEW_TOKEN_S)
+            cluster_id = self._archive.cluster_id
+            await call_store(self.store, write_forced_marks, self.store, cluster_id, new)
 
     async def _skip_gaps(self, reads: dict[int, LogRead]) -> None:
         """Continue the archive of shards at the current ends of their logs.
@@ -309,6 +334,8 @@ class LogArchiver:
             await self._take_base_backup(reason)
         elif may_be_scheduled and await self._timer.is_due(self.schedule.every_s):
             await self._take_base_backup(SCHEDULED)
+        elif may_be_scheduled and await self._completion.is_due():
+            await self._take_base_backup(INCOMPLETE)
         else:
             if may_be_scheduled:
                 self._backup_problem = ""  # Another process may have taken the backup.
@@ -327,7 +354,8 @@ class LogArchiver:
         failed = dict.fromkeys(self._gap_ends, GAP)
         failed |= dict.fromkeys(self._stalled | self._forced, _AWAITS_BACKUP)
         failed |= self._failed
-        self.on_progress(ArchiveProgress(count, stored, self._compute_lag_s(), failed))
+        omitted = self._completion.count_omitted()
+        self.on_progress(ArchiveProgress(count, stored, self._compute_lag_s(), failed, omitted))
 
     async def _confirm_and_flush(self, *, force_head: bool = False) -> None:
         await self._ownership.confirm(RENEW_TOKEN_S if self._buffered else IDLE_HEAD_S)
@@ -459,6 +487,7 @@ class LogArchiver:
         self._backup_problem = ""
         self._timer.record(manifest.id, began_s)
         self._repair.record_backup()
+        self._completion.record(manifest)
         async with self._mutex:
             await self._continue_after(manifest, groups)
         self.on_backup(manifest, reason)

@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
 
-from google.protobuf.json_format import ParseDict, ParseError
+from google.protobuf.json_format import ParseError
 from google.protobuf.message import DecodeError
 
 from mailraft.cluster.backup.concurrency import read_ahead
@@ -33,12 +33,19 @@ from mailraft.cluster.backup.format.store import BackupStore, NotStoredError
 from mailraft.cluster.backup.inventory import StoreInventory
 from mailraft.cluster.backup.restoring.archived_log import LogAfterBackup
 from mailraft.cluster.backup.restoring.base_backups import BaseBackups
+from mailraft.cluster.backup.restoring.other_copies import load_other_copies
 from mailraft.cluster.backup.restoring.replay import RestoredShard, load_shard, replay_and_compare
-from mailraft.cluster.backup.shard_checks import RowCounter, check_bodies, find_unreadable
+from mailraft.cluster.backup.shard_checks import (
+    RowCounter,
+    UnreadableMessage,
+    check_bodies,
+    find_unreadable,
+)
 from mailraft.cluster.backup.time_format import format_time
 from mailraft.internal.v1 import backup_service_pb2 as pb
 from mailraft.v1 import cluster_pb2
 
+LISTED_MESSAGES_MAX = 10_000  # This is the limit for each backup.
 _DAMAGE_ERRORS = (DamagedBackupError, NewerBackupError, NotStoredError, DecodeError)
 
 
@@ -55,6 +62,25 @@ class VerificationResult:
     size_bytes: int = 0
     problems: list[str] = field(default_factory=list)
     coverage: StoreCoverage = field(default_factory=StoreCoverage)
+    # Why the newest backup, or a selected one, is not a complete backup of the cluster's mail.
+    incomplete: list[str] = field(default_factory=list)
+    warnings: list[str] = field(default_factory=list)  # These do not make the verification fail.
+    # The messages that cannot be restored from each backup, by its ID, and the number of others.
+    unreadable: dict[str, list[UnreadableMessage]] = field(default_factory=dict)
+    unlisted_messages: int = 0
+
+    @property
+    def status(self) -> str:
+        if self.problems:
+            return "DAMAGED"
+        return "INCOMPLETE" if self.incomplete else "OK"
+
+    def add_unreadable(self, backup_id: str, message: UnreadableMessage) -> None:
+        messages = self.unreadable.setdefault(backup_id, [])
+        if len(messages) < LISTED_MESSAGES_MAX:
+            messages.append(message)
+        else:
+            self.unlisted_messages += 1
 
 
 def verify(
@@ -114,14 +140,21 @@ class _BackupVerifier:
         # A gap adds to the problems only if its cause is not among them.
         known = {*self._inventory.damaged.values(), *self._inventory.failed.values()}
         result.problems += result.coverage.list_problems(known)
+        result.incomplete = self._inventory.list_incomplete(ids)
+        result.warnings = [
+            text
+            for each in selected
+            if (text := each.describe_omission()) and text not in result.incomplete
+        ]
+        if self._inventory.segments:  # Otherwise the operator has chosen to archive no log.
+            result.warnings += result.coverage.list_warnings()
         return result
 
     def _read_manifests(self) -> Iterator[BackupManifest]:
         """Yield the readable manifests, oldest first, and record problems with the others."""
         for manifest in self._inventory.backups.manifests:
             try:
-                cluster_map = cluster_pb2.ClusterMap()
-                ParseDict(manifest.cluster_map, cluster_map, ignore_unknown_fields=True)
+                cluster_map = manifest.parse_map()
             except ParseError as error:
                 self._result.problems.append(str(error))
                 continue
@@ -179,12 +212,15 @@ class _BackupVerifier:
         try:
             with load(on_progress=self._on_progress, on_pack=rows.add) as state:
                 rows.finish(shard)
-                problems += [*state.lost_bodies.values(), *rows.problems, *find_unreadable(state)]
+                load_other_copies(self._store, self._manifests, state)
+                on_message = partial(result.add_unreadable, manifest.id)
+                problems += [*state.lost_bodies.values(), *rows.problems]
+                problems += find_unreadable(state, on_message=on_message)
                 if problems:
                     self._inventory.failed[manifest.name, shard.group] = problems[0]
                 log = self._open_log(manifest, state)
                 matches_next = self._replay_matches(bases, manifest, state, log, shard.group)
-                problems += find_unreadable(state, shard.index)
+                problems += find_unreadable(state, shard.index, on_message)
                 clock_ms = state.clock_ms
             if not matches_next and log.is_doubtful:
                 with load() as state:

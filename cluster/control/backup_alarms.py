@@ -38,7 +38,9 @@ def iter_backup_problems(observed: ClusterObservation) -> Iterator[tuple[str, li
     damaged = [each.group for each in status.shards if each.is_damaged]
     problem = f"have {status.damaged_files} lost backup files (such as {status.damaged_name})"
     yield "backup-damaged", damaged, problem
-    if status.backup_problem:
+    incomplete = [each.group for each in status.shards if each.omitted_bodies]
+    yield "backup-incomplete", incomplete, f"have mail that is not backed up ({status.omission})"
+    if status.backup_problem not in ("", status.omission):
         yield "backup-failed", groups, f"have missed a base backup ({status.backup_problem})"
     if status.prune_problem:
         problem = f"have backups that cannot be pruned ({status.prune_problem})"

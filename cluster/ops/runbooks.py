@@ -187,6 +187,12 @@ RUNBOOKS: Mapping[str, AlarmRunbook] = {
         ("mailraft cluster status",),
         "docs/backup.md#alarms",
     ),
+    "backup-incomplete": AlarmRunbook(
+        "Make the bodies readable again, or purge their messages. The backup service then "
+        "completes the backup by itself.",
+        ("mailraft backup verify --store STORE", "mailraft check repair", "mailraft check packs"),
+        "docs/backup.md#incomplete-backups",
+    ),
     "backup-prune-blocked": AlarmRunbook(
         "Remove the cause that the alarm names, before the backup store fills up.",
         ("mailraft backup prune --store STORE --keep 14 --dry-run",),

@@ -48,6 +48,7 @@ from mailraft.wire.slots import compute_slot
 STEP_BYTES = 256 * 1024
 # The number of messages per ReadContents response.
 CONTENTS_PER_RESPONSE = 200
+WANTED_BODIES_MAX = 20_000
 READ_S, PROPOSE_S = 10.0, 10.0
 _LINEARIZABLE = common_pb2.CONSISTENCY_LINEARIZABLE
 
@@ -94,6 +95,7 @@ class BackupService(backup_service_pb2_grpc.BackupServiceServicer):
         self._on_log_read = on_log_read
         self._backup_status = backup_status
         self._runtime = runtime
+        self._was_bucket_down = False
 
     async def ReadShard(  # noqa: N802  # the name of the RPC
         self, request: pb.ReadShardRequest, context: Context
@@ -104,17 +106,20 @@ class BackupService(backup_service_pb2_grpc.BackupServiceServicer):
             )
         self._busy = True
         try:
+            if len(request.wanted_bodies) > WANTED_BODIES_MAX:
+                raise errors.BadFieldError(
+                    f"wanted_bodies: at most {WANTED_BODIES_MAX} are allowed"
+                )
             time_ms = await self._catch_up(request.group)
             last_slot = self._read_last_slot(request)
             throttle = Throttle(self._budget, request.bytes_per_s)
             source = BackupSource(
                 self._store,
-                request.group,
-                request.bodies_above,
+                request,
                 self._cold,
                 self._run_in_thread,
-                skip_lost=request.skip_lost_bodies,
                 sizer=throttle.sizer,
+                suspects_outage=self._was_bucket_down,
             )
             applied = source.snapshot.applied
             begin = pb.ReadShardBegin(
@@ -125,8 +130,16 @@ class BackupService(backup_service_pb2_grpc.BackupServiceServicer):
                 configuration_version=self._version(request.group),
                 last_slot=last_slot,
             )
-            async for response in _stream_packs(source, begin, throttle):
-                yield response
+            yield pb.ReadShardResponse(begin=begin)
+            async for pack in source.iter_packs():
+                yield pb.ReadShardResponse(pack=pack_to_wire(pack))
+                await throttle.pace(pack.size_bytes)
+            if source.is_bucket_down is not None:
+                self._was_bucket_down = source.is_bucket_down
+            # A caller of an earlier release would take this frame for a damaged pack.
+            if source.omission is not None and request.omit_unreadable_bodies:
+                yield pb.ReadShardResponse(omission=source.omission)
+            yield pb.ReadShardResponse(end=end_to_wire(source.snapshot))
         except errors.MailraftError as error:
             await errors.abort(context, error)
         except EngineError as error:
@@ -395,16 +408,6 @@ def _divide_entries(entries: Sequence[Entry]) -> Iterator[list[Entry]]:
             size_bytes = 0
     if batch:
         yield batch
-
-
-async def _stream_packs(
-    source: BackupSource, begin: pb.ReadShardBegin, throttle: Throttle
-) -> AsyncIterator[pb.ReadShardResponse]:
-    yield pb.ReadShardResponse(begin=begin)
-    async for pack in source.iter_packs():
-        yield pb.ReadShardResponse(pack=pack_to_wire(pack))
-        await throttle.pace(pack.size_bytes)
-    yield pb.ReadShardResponse(end=end_to_wire(source.snapshot))
 
 
 def _iter_contents(view: View, account_id: str) -> Iterator[list[pb.MessageContent]]:

@@ -2,6 +2,9 @@
 
 A backup therefore needs neither the bucket nor the key of cold storage, and no deletion in that
 bucket can damage it.
+
+A caller may ask for the bodies that cannot be read to be omitted. It finds out which ones are
+absent by comparing the bodies with the state, so the node reports only a cause.
 """
 
 from __future__ import annotations
@@ -9,68 +12,87 @@ from __future__ import annotations
 import asyncio
 import heapq
 import logging
-from collections.abc import AsyncIterator, Iterator
+from collections import defaultdict
+from collections.abc import AsyncIterator, Iterable, Iterator
 from functools import partial
-from itertools import groupby
+from itertools import chain, groupby
 from operator import itemgetter
 
+from mailraft.internal.v1 import backup_service_pb2 as pb
+from mailraft.internal.v1 import cold_pb2
 from mailraft.node.cold import bulk
-from mailraft.node.cold.access import ColdAccess
+from mailraft.node.cold.access import ColdAccess, OpenBucket
 from mailraft.node.cold.ranges import PackObject
 from mailraft.node.cold.readiness import RunInThread
-from mailraft.node.common.interfaces import GroupId
 from mailraft.node.common.throttle import StepSizer
 from mailraft.node.engine import keys
+from mailraft.node.engine.errors import CorruptionError
 from mailraft.node.engine.snapshot import BODY_FAMILY, SnapshotPack
 from mailraft.node.engine.store import NodeStore
 from mailraft.node.mailstore.cold import rows
 from mailraft.node.replica import disk_reads
 from mailraft.objects.encryption import UnknownKeyError
-from mailraft.objects.s3 import BucketError
+from mailraft.objects.s3 import BucketError, BucketUnavailableError
 from mailraft.wire import errors
 
 log = logging.getLogger(__name__)
 
 # The limits on the cold bodies that are read together and held in memory.
 BATCH_BYTES, BATCH_BODIES = 16 * 1024 * 1024, 20_000
+# No object has this name, so any response to a read shows that the bucket itself works.
+_PROBE_NAME = "backup-probe"
 
 _Row = tuple[bytes, bytes]
 
 
 class BackupSource:
-    """A shard's state and bodies at the time when the object is created."""
+    """The state and the bodies that a request selects, at the time when the object is created."""
 
     def __init__(
         self,
         store: NodeStore,
-        group: GroupId,
-        bodies_above: int,
+        request: pb.ReadShardRequest,
         cold: ColdAccess,
         run_in_thread: RunInThread,
         *,
-        skip_lost: bool = False,
         sizer: StepSizer | None = None,
+        suspects_outage: bool = False,
     ) -> None:
-        """Pin the shard, omitting the bodies of the log entries up to `bodies_above`.
+        """Pin the shard.
 
-        With `skip_lost`, the bodies of missing or damaged packs are omitted too.
+        With `suspects_outage`, a quick request precedes the reads, whose retries take a minute.
         """
+        group = request.group
+        self._store = store
+        self._request = request
+        self._group = group
+        self._generation = store.generation(group)
+        self._cold = cold
+        self._run_in_thread = run_in_thread
         self._sizer = sizer or StepSizer()
-        self.snapshot = store.snapshot(group, bodies_above=bodies_above)
-        self._view, self._first = store.view(group).pin(bulk=True), (bodies_above + 1, 0)
-        self._store, self._group, self._generation = store, group, store.generation(group)
-        self._cold, self._run_in_thread, self._skip_lost = cold, run_in_thread, skip_lost
+        self._skip_lost = request.skip_lost_bodies or request.omit_unreadable_bodies
+        self._needs_probe = suspects_outage and request.omit_unreadable_bodies
+        wanted = {(each.index, each.ordinal) for each in request.wanted_bodies}
+        self._wanted = sorted(each for each in wanted if each[0] <= request.bodies_above)
+        self._first = (request.bodies_above + 1, 0)
+        self.snapshot = store.snapshot(group, bodies_above=request.bodies_above)
+        self._view = store.view(group).pin(bulk=True)
+        self._read_local = store.body_reader(group)
+        self.omission: pb.BodyOmission | None = None
+        self.is_bucket_down: bool | None = None  # This is None until a probe has shown it.
 
     async def iter_packs(self) -> AsyncIterator[SnapshotPack]:
         """Yield the rows in batches, in the order and the format of a snapshot.
 
-        Raises CorruptionError, UnavailableError if cold storage cannot be reached, or
-        DataLossError if a cold body is lost.
+        Raises CorruptionError. Unless the request allows omissions, it also raises UnavailableError
+        if cold storage cannot be reached, or DataLossError if a cold body is lost.
         """
         snapshot = self.snapshot
-        (family, state), (_, stored) = snapshot.scans
-        async for pack in self._encode(family, state):
-            yield pack
+        (family, state), (_, scanned) = snapshot.scans
+        if not self._request.bodies_only:
+            async for pack in self._encode(family, state):
+                yield pack
+        stored = chain(self._read_singly(self._wanted), self._scan_past_damage(scanned))
         local = await disk_reads.read(self._store.readers, partial(_SplitScan, stored))
         async for batch in disk_reads.iterate(self._store.readers, self._iter_batches()):
             cold = await self._read(batch)
@@ -87,11 +109,45 @@ class BackupSource:
         packs = self.snapshot.encode(family, scan, lambda: self._sizer.scale)
         return disk_reads.iterate(self._store.readers, packs, self._sizer)
 
+    def _scan_past_damage(self, scanned: Iterator[_Row]) -> Iterator[_Row]:
+        """Yield the local bodies. A scan cannot pass damage, so those after it are read singly."""
+        start = self._first
+        try:
+            for key, stored in scanned:
+                yield key, stored
+                index, ordinal = keys.body_position(key)
+                start = (index, ordinal + 1)
+        except CorruptionError:
+            if not self._request.omit_unreadable_bodies:
+                raise
+        else:
+            return
+        records = self._view.scan(keys.blob(*start), keys.blob(keys.INDEX_END, 0))
+        yield from self._read_singly(keys.parse_blob(key) for key, _ in records)
+
+    def _read_singly(self, positions: Iterable[rows.Position]) -> Iterator[_Row]:
+        for position in positions:
+            try:
+                stored = self._read_local(*position)
+            except CorruptionError as error:
+                if not self._request.omit_unreadable_bodies:
+                    raise
+                self._record_omission(f"a body cannot be read: {error}", is_temporary=False)
+                continue
+            if stored is not None:
+                yield self._key(position), stored
+
+    def _iter_cold_bodies(self) -> Iterator[tuple[rows.Position, cold_pb2.ColdBodyRecord]]:
+        for position in self._wanted:
+            if (body := rows.read_body(self._view, *position)) is not None:
+                yield position, body
+        yield from rows.scan_bodies(self._view, self._first)
+
     def _iter_batches(self) -> Iterator[list[bulk.BodyLocation]]:
         batch: list[bulk.BodyLocation] = []
         packs: dict[bytes, PackObject] = {}
         size_bytes = 0
-        for position, body in rows.scan_bodies(self._view, self._first):
+        for position, body in self._iter_cold_bodies():
             if body.pack not in packs:
                 record = rows.read_pack(self._view, body.pack)
                 assert record is not None, "the pack of a cold body has a record"
@@ -107,15 +163,7 @@ class BackupSource:
             yield batch
 
     async def _read(self, batch: list[bulk.BodyLocation]) -> list[_Row]:
-        try:
-            opened = await self._run_in_thread(self._cold.open)
-            read: bulk.BulkRead = await self._run_in_thread(
-                partial(bulk.read_bodies, opened.bucket, opened.keys, batch)
-            )
-        except (BucketError, UnknownKeyError) as error:
-            raise errors.UnavailableError(
-                f"cannot read the cold bodies of shard {self._group}: {error}"
-            ) from error
+        read: bulk.BulkRead = await self._run_in_thread(partial(self._read_cold, batch))
         if read.lost:
             await self._check_still_located(batch, read)
             cause = next(iter(read.lost.values()))
@@ -125,26 +173,75 @@ class BackupSource:
                     f"cannot back up shard {self._group}, because {cause}; repair it with "
                     "`mailraft restore packs`"
                 )
-            log.error(
-                "shard %d: a backup omits %d bodies, because %s", self._group, len(read.lost), cause
-            )
+            self._record_omission(cause, is_temporary=False)
         return [(self._key(position), read.found[position]) for position in sorted(read.found)]
+
+    def _read_cold(self, batch: list[bulk.BodyLocation]) -> bulk.BulkRead:
+        """Read each pack by itself, so that its failure costs no other pack. This blocks."""
+        result = bulk.BulkRead()
+        try:
+            opened = self._cold.open()
+        except BucketError as error:
+            self._omit_for_now(f"the cold bodies cannot be read: {error}")
+            return result
+        by_pack = defaultdict[PackObject, list[bulk.BodyLocation]](list)
+        for each in batch:
+            by_pack[each.pack].append(each)
+        if self._needs_probe:
+            self._probe(opened)
+        for pack, locations in by_pack.items():  # tidy: a plain dict
+            if self.is_bucket_down:
+                break
+            try:
+                read = bulk.read_bodies(opened.bucket, opened.keys, locations)
+            except (BucketError, UnknownKeyError) as error:
+                self._omit_for_now(f"the pack {pack.name} cannot be read: {error}")
+                if isinstance(error, BucketUnavailableError):
+                    self._probe(opened)
+                continue
+            result.found |= read.found
+            result.lost |= read.lost
+        return result
+
+    def _probe(self, opened: OpenBucket) -> None:
+        """Give up the remaining packs if the bucket is down, because each would take a minute."""
+        self._needs_probe = False
+        self.is_bucket_down = False
+        try:
+            opened.quick_bucket.get(_PROBE_NAME)
+        except BucketError as error:
+            if isinstance(error, BucketUnavailableError):
+                self.is_bucket_down = True
+                self._omit_for_now(f"the cold bodies cannot be read: {error}")
 
     async def _check_still_located(
         self, batch: list[bulk.BodyLocation], read: bulk.BulkRead
     ) -> None:
-        """Raise UnavailableError if a pack seems lost only because it died during the backup."""
+        """Find out whether a pack seems lost only because it died during the backup."""
         for each in batch:
             if each.position in read.lost:
                 view = self._store.view(self._group)
                 body = rows.read_body(view, *each.position)
                 pack = None if body is None else rows.read_pack(view, body.pack)
                 if pack is None or pack.name != each.pack.name:
-                    raise errors.UnavailableError(
-                        f"the pack {each.pack.name} was deleted during the backup of shard "
-                        f"{self._group}; the setting cold_grace must exceed the time of a backup"
+                    self._omit_for_now(
+                        f"the pack {each.pack.name} was deleted during the backup; the setting "
+                        "cold_grace must exceed the time of a backup"
                     )
+                    return
                 await asyncio.sleep(0)
+
+    def _omit_for_now(self, cause: str) -> None:
+        """Record a failure that may pass. Raises UnavailableError if the request forbids that."""
+        if not self._request.omit_unreadable_bodies:
+            raise errors.UnavailableError(f"cannot back up shard {self._group}, because {cause}")
+        self._record_omission(cause, is_temporary=True)
+
+    def _record_omission(self, cause: str, *, is_temporary: bool) -> None:
+        # A temporary cause takes precedence, because it tells the caller to try again.
+        if self.omission is None or (is_temporary and not self.omission.is_temporary):
+            log.error("shard %d: a backup omits bodies, because %s", self._group, cause)
+            self.omission = pb.BodyOmission(cause=cause, is_temporary=is_temporary)
 
     def _key(self, position: rows.Position) -> bytes:
         return keys.body(self._group, self._generation, *position)

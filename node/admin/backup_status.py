@@ -86,7 +86,10 @@ class BackupStatusCollector(Collector):
         damaged = create_gauge(
             "damaged", "1 if a backup file of the shard is lost and could not be rewritten."
         )
-        failing = create_gauge("failing", "1 if the last base backup failed.")
+        failing = create_gauge("failing", "1 if the last base backup failed or is incomplete.")
+        omitted = create_gauge(
+            "omitted_bodies", "Bodies that the newest backup omits, because they were unreadable."
+        )
         blocked = create_gauge("prune_blocked", "1 if the last prune of the backup store failed.")
         status = self._read() or BackupStatus()
         for shard in status.shards:
@@ -96,5 +99,6 @@ class BackupStatusCollector(Collector):
             gaps.add_metric(label, shard.gaps)
             damaged.add_metric(label, shard.is_damaged)
             failing.add_metric(label, bool(status.backup_problem))
+            omitted.add_metric(label, shard.omitted_bodies)
             blocked.add_metric(label, bool(status.prune_problem))
-        yield from (lag, gap_open, gaps, damaged, failing, blocked)
+        yield from (lag, gap_open, gaps, damaged, failing, omitted, blocked)

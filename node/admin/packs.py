@@ -9,7 +9,7 @@ from typing import Any
 
 import grpc
 
-from mailraft.internal.v1 import cold_pb2, pack_service_pb2_grpc, record_pb2
+from mailraft.internal.v1 import audit_service_pb2, cold_pb2, pack_service_pb2_grpc, record_pb2
 from mailraft.internal.v1 import pack_service_pb2 as pb
 from mailraft.node.cold import objects
 from mailraft.node.cold.claims import ClaimKeeper
@@ -22,6 +22,7 @@ from mailraft.node.mailstore.accounts.account_change import account_key_prefix
 from mailraft.node.mailstore.cold.rows import Position
 from mailraft.node.mailstore.queries import queries
 from mailraft.node.repair import pack_repair
+from mailraft.node.repair.lost_messages import LostMessageSearch
 from mailraft.node.repair.pack_scrub import READ_EVERY_DAYS, PackScrub
 from mailraft.node.replica.shard import Replica
 from mailraft.node.services import validate
@@ -30,6 +31,7 @@ from mailraft.v1 import common_pb2
 from mailraft.wire import errors, feature_levels
 
 RESTORED_BODIES_MAX, MOVED_MESSAGES_MAX = 1_000, 20_000
+LISTED_MESSAGES_MAX = 1_000
 _ROWS_PER_SLICE = 256  # The event loop runs other tasks after this many rows.
 
 Context = grpc.aio.ServicerContext[Any, Any]
@@ -58,10 +60,15 @@ class PackService(pack_service_pb2_grpc.PackServiceServicer):
         async with self._lead(request.group, context) as session, self._reserve():
             days = set(range(READ_EVERY_DAYS) if request.read else ())
             check = self._scrub.create_check(session, days)
+            positions: list[Position] = []
             async for lost in self._scrub.iter_lost(check, request.group):
+                if request.list_messages:
+                    positions += lost.bodies[: LISTED_MESSAGES_MAX - len(positions)]
                 yield pb.CheckPacksResponse(
                     lost=pb.LostPack(problem=lost.problem, bodies=_to_protos(lost.bodies))
                 )
+            for reference in await _list_references(session.replica, positions):
+                yield pb.CheckPacksResponse(reference=reference)
         totals = pb.PackTotals(packs=check.packs, read_packs=check.read_packs)
         yield pb.CheckPacksResponse(totals=totals)
 
@@ -154,6 +161,19 @@ class PackService(pack_service_pb2_grpc.PackServiceServicer):
             yield
         finally:
             self._is_busy = False
+
+
+async def _list_references(
+    replica: Replica, positions: Iterable[Position]
+) -> list[audit_service_pb2.LostReference]:
+    """Return the first messages and uploads that refer to some bodies."""
+    references: list[audit_service_pb2.LostReference] = []
+    for step in LostMessageSearch(replica.view.pin(), positions).steps():
+        references += step.references
+        if len(references) >= LISTED_MESSAGES_MAX:
+            break
+        await asyncio.sleep(0)
+    return references[:LISTED_MESSAGES_MAX]
 
 
 async def _locate_bodies(replica: Replica, account: pb.AccountMessages) -> list[Position]:

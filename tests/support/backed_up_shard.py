@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
+from collections import defaultdict
 from collections.abc import AsyncIterator, Iterable, Mapping
 from pathlib import Path
 
@@ -15,6 +16,8 @@ from mailraft.cluster.backup.format.manifest import BackupManifest, find_reusabl
 from mailraft.cluster.backup.format.store import BackupStore
 from mailraft.cluster.backup.node_client import LogRead
 from mailraft.internal.v1 import backup_service_pb2, command_pb2
+from mailraft.node.admin.backup_source import BackupSource
+from mailraft.node.cold.access import ColdAccess, ColdOptions
 from mailraft.node.common.interfaces import (
     AppendEntries,
     ApplyWrite,
@@ -178,7 +181,7 @@ class ShardNodes:
 
     def __init__(self, shard: BackedUpShard, now_ms: int = 0) -> None:
         self.shard, self.now_ms = shard, now_ms
-        self.read_locks = {1: asyncio.Lock()}
+        self.read_locks = defaultdict(asyncio.Lock)
 
     def list_replica_nodes(self, group: int, *, leader_first: bool) -> list[int]:
         return [1]
@@ -187,7 +190,7 @@ class ShardNodes:
         return version
 
     def read_shard(self, node: int, request: backup_service_pb2.ReadShardRequest) -> _ShardRead:
-        return _ShardRead(self.shard, request.bodies_above)
+        return _ShardRead(self.shard, request)
 
     async def refresh_map(self) -> None:
         """Do nothing, because the fake cluster map never changes."""
@@ -239,17 +242,22 @@ class _NoThrottle:
 
 
 class _ShardRead:
-    def __init__(self, shard: BackedUpShard, bodies_above: int) -> None:
-        source = shard.engine.snapshot(GROUP, bodies_above=bodies_above)
-        self.applied, self.configuration_version = source.applied, shard.configuration_version
+    def __init__(self, shard: BackedUpShard, request: backup_service_pb2.ReadShardRequest) -> None:
+        cold = ColdAccess(ColdOptions())
+        self._source = BackupSource(shard.engine, request, cold, asyncio.to_thread)
+        self.applied = self._source.snapshot.applied
+        self.configuration_version = shard.configuration_version
         self.time_ms, self.last_slot = START_MS, SLOTS - 1
-        self._packs = list(source.packs())
+
+    @property
+    def omission(self) -> backup_service_pb2.BodyOmission:
+        return self._source.omission or backup_service_pb2.BodyOmission()
 
     async def begin(self) -> None:
         pass
 
     async def iter_rows(self) -> AsyncIterator[tuple[int, list[tuple[bytes, bytes]]]]:
-        for pack in self._packs:
+        async for pack in self._source.iter_packs():
             yield pack.family, decode_pack(pack)
 
     def cancel(self) -> None:

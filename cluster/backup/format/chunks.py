@@ -10,6 +10,7 @@ from __future__ import annotations
 import hashlib
 from array import array
 from bisect import bisect_right
+from collections import deque
 from collections.abc import Callable, Container, Iterator, Sequence
 from dataclasses import replace
 
@@ -89,7 +90,8 @@ class ShardWriter:
     yet. Only the accounts and messages in `slots` are counted.
 
     The caller must have read the body chunks of the parent, and name those that failed in
-    `damaged`. It must supply their bodies again, and may supply those of intact chunks.
+    `damaged`. It must supply their bodies again, and may supply those of intact chunks. A body
+    that the parent omits is added if it is supplied.
     """
 
     def __init__(
@@ -103,11 +105,13 @@ class ShardWriter:
         damaged: Container[str] = (),
     ) -> None:
         self._damaged = damaged
-        self._parent_index = parent.index if parent is not None else 0
         self._required = _RequiredBodies()
         self._parent_omitted = frozenset(parent.omitted if parent is not None else ())
-        self._still_omitted: list[tuple[int, int]] = []
-        self._replaced: BackupChunk | None = None  # The buffered bodies are from this chunk.
+        # The buffered bodies lie in this chunk of the parent, or else after that many of them.
+        self._replaced: BackupChunk | None = None
+        self._preceding_chunks = 0
+        self._carried = deque[Row]()  # The rows of that chunk that its replacement still lacks.
+        self._rewritten = set[BackupChunk]()
         self._manifest_name, self._slots = manifest_name, slots
         self._parent_state = {each.sha256: each for each in parent.state} if parent else {}
         self._store, self._group, self._applied = store, group, applied
@@ -128,20 +132,13 @@ class ShardWriter:
         """
         if family == BODY_FAMILY:
             index, ordinal = keys.relative_body_position(key)
-            # A corrupt body counts as missing, because later backups would never read it again.
-            if not self._needs_bodies(index) or not bodies.is_intact(value):
-                return
-            self._required.receive(index, ordinal)
-            replaced = self._find_parent_chunk(index)
-            # All bodies of one log entry go into the same chunk, so that chunks have disjoint index
-            # ranges.
-            full = self._size_bytes >= CHUNK_BYTES_MAX and index != self._last_index
-            if full or self._kind is BackupFileKind.STATE or replaced is not self._replaced:
-                self._flush_chunk()
-                self._replaced = replaced
-                self._kind, self._first_index = BackupFileKind.BODIES, index
-            self._last_index = index
-            self._append(key, value)
+            # A corrupt body counts as missing, so that later backups ask for it again.
+            if self._needs_body(index, ordinal) and bodies.is_intact(value):
+                self._required.receive(index, ordinal)
+                self._move_to(index)
+                while self._carried and self._carried[0][0] < key:
+                    self._append_body(*self._carried.popleft())
+                self._append_body(key, value)
         else:
             self._count(key, value)
             self._append(key, value)
@@ -155,8 +152,8 @@ class ShardWriter:
 
     def finish(self) -> ShardBackup:
         """Write the last chunk and return the shard's part of the manifest."""
-        self._flush_chunk()
-        reused = [each for each in self._live if each.name not in self._damaged]
+        self._flush_with_carried()
+        reused = [each for each in self._live - self._rewritten if each.name not in self._damaged]
         body_chunks = sorted([*reused, *self._bodies], key=lambda each: each.first_index)
         return ShardBackup(
             group=self._group,
@@ -169,7 +166,7 @@ class ShardWriter:
             bodies=self._live_bodies,
             state=tuple(self._state),
             body_chunks=tuple(body_chunks),
-            omitted=tuple(sorted([*self._still_omitted, *self._required.list_missing()])),
+            omitted=tuple(self._required.list_missing()),
         )
 
     @property
@@ -183,11 +180,42 @@ class ShardWriter:
             return self._parents[position]
         return None
 
-    def _needs_bodies(self, index: int) -> bool:
-        if index > self._parent_index:
-            return True
+    def _needs_body(self, index: int, ordinal: int) -> bool:
         chunk = self._find_parent_chunk(index)
-        return chunk is not None and chunk.name in self._damaged
+        if chunk is None or chunk.name in self._damaged:
+            return True
+        return (index, ordinal) in self._parent_omitted
+
+    def _move_to(self, index: int) -> None:
+        """Begin a new chunk if the current one would otherwise overlap a chunk of the parent."""
+        replaced = self._find_parent_chunk(index)
+        preceding_chunks = bisect_right(self._parent_first_indexes, index)
+        is_same_place = (replaced, preceding_chunks) == (self._replaced, self._preceding_chunks)
+        if is_same_place and self._kind is BackupFileKind.BODIES:
+            return
+        self._flush_with_carried()
+        self._kind = BackupFileKind.BODIES
+        self._replaced = replaced
+        self._preceding_chunks = preceding_chunks
+        if replaced is not None and replaced.name not in self._damaged:
+            self._carried.extend(read_body_rows(self._store, replaced))
+            self._rewritten.add(replaced)
+
+    def _append_body(self, key: bytes, value: bytes) -> None:
+        index, _ = keys.relative_body_position(key)
+        # All bodies of one log entry go into the same chunk, so that chunks have disjoint index
+        # ranges.
+        if self._size_bytes >= CHUNK_BYTES_MAX and index != self._last_index:
+            self._flush_chunk()
+        if not self._rows:
+            self._first_index = index
+        self._last_index = index
+        self._append(key, value)
+
+    def _flush_with_carried(self) -> None:
+        while self._carried:
+            self._append_body(*self._carried.popleft())
+        self._flush_chunk()
 
     def _count(self, key: bytes, value: bytes) -> None:
         self._accounts += keys.is_account_record(key) and parse_slot(key) in self._slots
@@ -195,10 +223,8 @@ class ShardWriter:
         if keys.is_blob(key):
             self._live_bodies += 1
             index, ordinal = keys.parse_blob(key)
-            if self._needs_bodies(index):
+            if self._needs_body(index, ordinal):
                 self._required.add(index, ordinal)
-            elif (index, ordinal) in self._parent_omitted:
-                self._still_omitted.append((index, ordinal))
             elif (chunk := self._find_parent_chunk(index)) is not None:
                 self._live.add(chunk)
         elif key == keys.SHARD_CLOCK:
@@ -255,6 +281,12 @@ def read_chunk(store: BackupStore, kind: BackupFileKind, chunk: BackupChunk) -> 
         source = "the manifest" if chunk.file else "its name"
         raise DamagedBackupError(f"the contents of {chunk.name} do not match the hash in {source}")
     return rows
+
+
+def read_body_rows(store: BackupStore, chunk: BackupChunk) -> list[Row]:
+    """Return the rows in a chunk of bodies. Raises DamagedBackupError or NotStoredError."""
+    data = read_chunk(store, BackupFileKind.BODIES, chunk)
+    return decode_rows(chunk.name, build_pack(0, BODY_FAMILY, chunk.rows, data))
 
 
 def find_damage(store: BackupStore, kind: BackupFileKind, chunk: BackupChunk) -> str:

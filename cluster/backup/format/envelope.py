@@ -27,6 +27,7 @@ class BackupFileKind(enum.StrEnum):
     CATALOG = "catalog"
     OWNER = "owner"
     SCRUB = "scrub"
+    MARK = "mark"
 
 
 class DamagedBackupError(ClusterError):

@@ -9,14 +9,29 @@ from collections.abc import Iterator
 from dataclasses import asdict, dataclass, field
 from typing import Any
 
+from google.protobuf.json_format import ParseDict
+
 from mailraft.cluster.backup.format.envelope import BackupFileKind, DamagedBackupError, seal, unseal
 from mailraft.cluster.backup.format.history import compute_history
 from mailraft.cluster.backup.format.store import BackupStore
 from mailraft.cluster.errors import ClusterError, ExitCode
+from mailraft.v1 import cluster_pb2
 from mailraft.wire.slots import SLOTS
 
 # Earlier releases reject unknown fields everywhere in a manifest except in its cluster map.
 _OMITTED_KEY = "omittedBodies"
+_CAUSES_KEY = "omissionCauses"
+_CAUSE_FIELDS = ("omission_cause", "is_omission_temporary")
+# An incomplete shard refers to this chunk, which no store has. Earlier releases therefore report
+# the backup as damaged, even where they ignore the list of omitted bodies. Its index is that of the
+# entry which creates a shard, so a restore never needs it.
+_ABSENT_CHUNK = {
+    "sha256": "omitted-bodies",
+    "rows": 0,
+    "size_bytes": 0,
+    "first_index": 1,
+    "last_index": 1,
+}
 
 
 class BackupNotFoundError(ClusterError):
@@ -70,8 +85,10 @@ class ShardBackup:
     bodies: int  # The number of bodies that the state references.
     state: tuple[BackupChunk, ...]
     body_chunks: tuple[BackupChunk, ...]
-    # The index and ordinal of each referenced body that is absent, because the cluster had lost it.
+    # The index and ordinal of each referenced body that is absent, because it was unreadable.
     omitted: tuple[tuple[int, int], ...] = ()
+    omission_cause: str = ""  # One of the causes, if a node has reported any.
+    is_omission_temporary: bool = False  # Some bodies may be readable again without a repair.
 
     def iter_files(self) -> Iterator[tuple[BackupFileKind, BackupChunk]]:
         """Yield each chunk with the kind of its file."""
@@ -107,6 +124,22 @@ class BackupManifest:
     @property
     def omitted_bodies(self) -> int:
         return sum(len(each.omitted) for each in self.shards)
+
+    def describe_omission(self) -> str:
+        """Say which bodies the backup omits and why, or return "" if it is complete."""
+        shards = [each for each in self.shards if each.omitted]
+        if not shards:
+            return ""
+        groups = " ".join(f"s{each.group}" for each in shards)
+        causes = filter(None, (each.omission_cause for each in shards))
+        cause = next(causes, "no replica had an intact copy")
+        return (
+            f"the backup {self.id} omits {self.omitted_bodies} bodies of {groups}, because {cause}"
+        )
+
+    def parse_map(self) -> cluster_pb2.ClusterMap:
+        """Return the saved cluster map. Raises ParseError."""
+        return ParseDict(self.cluster_map, cluster_pb2.ClusterMap(), ignore_unknown_fields=True)
 
     def chunks(self) -> Iterator[BackupChunk]:
         for shard in self.shards:
@@ -172,9 +205,7 @@ class BackupManifest:
             self, dict_factory=lambda items: dict(each for each in items if each != ("file", ""))
         )
         for shard in fields["shards"]:
-            if omitted := shard.pop("omitted"):
-                text = " ".join(f"{index}-{ordinal}" for index, ordinal in omitted)
-                fields["cluster_map"].setdefault(_OMITTED_KEY, {})[str(shard["group"])] = text
+            _encode_omission(shard, fields["cluster_map"])
         has_splits = any("origin" in each for each in self.cluster_map.get("shards", ()))
         data = json.dumps(fields, indent=1).encode()
         return seal(BackupFileKind.MANIFEST, data, has_splits=has_splits)
@@ -211,7 +242,8 @@ def decode(name: str, sealed: bytes) -> BackupManifest:
     """Verify and parse a manifest file. Raises DamagedBackupError or NewerBackupError."""
     fields = json.loads(unseal(BackupFileKind.MANIFEST, name, sealed))
     omitted = fields.get("cluster_map", {}).pop(_OMITTED_KEY, {})
-    fields["shards"] = tuple(_decode_shard(each, omitted) for each in fields["shards"])
+    causes = fields.get("cluster_map", {}).pop(_CAUSES_KEY, {})
+    fields["shards"] = tuple(_decode_shard(each, omitted, causes) for each in fields["shards"])
     manifest = BackupManifest(**fields)
     if manifest.name != name:
         raise DamagedBackupError(f"{name} holds the manifest of another backup, {manifest.name}")
@@ -290,9 +322,25 @@ def find_only_cluster(store: BackupStore) -> str:
     )
 
 
-def _decode_shard(fields: dict[str, Any], omitted: dict[str, str]) -> ShardBackup:
+def _encode_omission(shard: dict[str, Any], cluster_map: dict[str, Any]) -> None:
+    """Move the fields that earlier releases would reject from a shard to the cluster map."""
+    omitted = shard.pop("omitted")
+    cause = {name: shard.pop(name) for name in _CAUSE_FIELDS}
+    if omitted:
+        group = str(shard["group"])
+        text = " ".join(f"{index}-{ordinal}" for index, ordinal in omitted)
+        cluster_map.setdefault(_OMITTED_KEY, {})[group] = text
+        cluster_map.setdefault(_CAUSES_KEY, {})[group] = cause
+        shard["body_chunks"] = [_ABSENT_CHUNK, *shard["body_chunks"]]
+
+
+def _decode_shard(
+    fields: dict[str, Any], omitted: dict[str, str], causes: dict[str, dict[str, Any]]
+) -> ShardBackup:
+    cause = causes.get(str(fields["group"]), {})
+    fields |= {name: cause[name] for name in _CAUSE_FIELDS if name in cause}
     for name in ("state", "body_chunks"):
-        fields[name] = tuple(BackupChunk(**each) for each in fields[name])
+        fields[name] = tuple(BackupChunk(**each) for each in fields[name] if each != _ABSENT_CHUNK)
     pairs = (each.split("-") for each in omitted.get(str(fields["group"]), "").split())
     fields["omitted"] = tuple((int(index), int(ordinal)) for index, ordinal in pairs)
     return ShardBackup(**fields)

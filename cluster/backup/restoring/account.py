@@ -6,13 +6,16 @@ import hashlib
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 
+from mailraft.client.paths import SEPARATOR
 from mailraft.cluster.backup.format.envelope import DamagedBackupError
 from mailraft.cluster.backup.restoring.shard_state import ShardState
 from mailraft.internal.v1 import record_pb2
 from mailraft.node.engine import keys
-from mailraft.wire import bodies
+from mailraft.v1 import message_pb2
+from mailraft.wire import bodies, tokens
 from mailraft.wire.slots import compute_slot
 
+SUBJECT_CHARACTERS_MAX = 100
 _END = 2**32 - 1  # Greater than every mailbox number.
 
 
@@ -70,6 +73,27 @@ class AccountSnapshot:
         row = self.shard.view.get(keys.message_record(self._prefix, number))
         assert row is not None, f"message {number} was listed"
         return record_pb2.MessageRecord.FromString(row)
+
+    def list_paths(self, message: record_pb2.MessageRecord) -> list[str]:
+        """Return the path of each mailbox that contains a message."""
+        by_number = {each.mailbox: each for each in self.mailboxes}
+        paths = []
+        for membership in message.memberships:
+            names: list[str] = []
+            mailbox = by_number.get(membership.mailbox)
+            while mailbox is not None:
+                names.insert(0, mailbox.name)
+                mailbox = by_number.get(mailbox.parent)
+            if names:
+                paths.append(SEPARATOR.join(names))
+        return paths
+
+    def describe_message(self, message: record_pb2.MessageRecord) -> str:
+        """Name a message by its ID, its mailboxes and its subject."""
+        subject = message_pb2.Derived.FromString(message.derived).envelope.subject
+        mailboxes = " and ".join(map(repr, self.list_paths(message)))
+        text = f"message {tokens.format_message_id(message.message)} in {mailboxes}"
+        return f"{text} (subject {subject[:SUBJECT_CHARACTERS_MAX]!r})" if subject else text
 
     def read_raw(self, message: record_pb2.MessageRecord) -> bytes:
         """Return the raw bytes of a message after verifying their hash.

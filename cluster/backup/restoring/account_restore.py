@@ -32,6 +32,7 @@ from mailraft.cluster.backup.restoring.comparison import find_account
 from mailraft.cluster.backup.restoring.logins import restore_logins
 from mailraft.cluster.backup.restoring.renamed import check_not_alias
 from mailraft.cluster.backup.restoring.rights import describe_omitted_rights
+from mailraft.cluster.backup.restoring.shard_state import OMITTED
 from mailraft.cluster.backup.restoring.shortfall import PARTIAL_HINT
 from mailraft.cluster.backup.restoring.snapshot_source import BackupSnapshotSource
 from mailraft.internal.v1 import backup_service_pb2 as pb
@@ -45,6 +46,7 @@ from mailraft.wire.name_search import WEB_ACCOUNT
 
 # An account that a restore has created has this attribute until its logins are restored too.
 UNFINISHED_ATTRIBUTE = reserved_attributes.UNFINISHED_RESTORE
+NAMED_MESSAGES_MAX = 5  # A refusal names this many, and a partial restore all.
 _DISPLACED_PREFIX = reserved_attributes.DISPLACED_VALUE_PREFIX
 
 
@@ -194,9 +196,15 @@ class AccountRestore:
 
 
 def check_none_lost(problems: Sequence[str]) -> None:
-    """Raise DamagedBackupError if any message is unreadable."""
-    if problems:
-        message = f"{len(problems)} messages cannot be restored; the first is of {problems[0]}"
+    """Raise DamagedBackupError if damage has made any message unreadable.
+
+    A body that the backup omits does not count, because no repair of the store would bring it back.
+    """
+    damaged = [each for each in problems if not each.endswith(OMITTED)]
+    if damaged:
+        named = "; ".join(damaged[:NAMED_MESSAGES_MAX])
+        rest = "; and others" if len(damaged) > NAMED_MESSAGES_MAX else ""
+        message = f"{len(damaged)} messages cannot be restored: {named}{rest}"
         raise DamagedBackupError(message, PARTIAL_HINT)
 
 

@@ -7,11 +7,13 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from dataclasses import dataclass, field
+from functools import partial
 
 from mailraft.cluster.backup.body_search import BodySearch
 from mailraft.cluster.backup.format.store import BackupStore
 from mailraft.cluster.backup.pack_client import PackClient
 from mailraft.internal.v1 import pack_service_pb2 as pb
+from mailraft.internal.v1.audit_service_pb2 import LostReference
 from mailraft.node.admin.packs import RESTORED_BODIES_MAX
 from mailraft.node.cold.batches import split_batches
 
@@ -30,6 +32,8 @@ class PackRepairResult:
     remaining: int = 0
     problems: list[str] = field(default_factory=list)  # The packs that are still lost.
     notes: list[str] = field(default_factory=list)  # The damaged files of the backup store.
+    # The first messages whose bodies are still lost.
+    references: list[LostReference] = field(default_factory=list)
 
 
 async def repair_packs(
@@ -45,11 +49,14 @@ async def repair_packs(
 
     Raises MailraftError.
     """
-    lost = (await client.check(group, read=read)).lost
+    check = partial(client.check, group, list_messages=True)
+    packs = await check(read=read)
+    lost = packs.lost
     result = PackRepairResult(group, len(lost), _count_bodies(lost))
     if lost and not dry_run:
         await client.salvage(group)
-        lost = (await client.check(group)).lost
+        packs = await check()
+        lost = packs.lost
         result.from_bucket = max(0, result.lost - _count_bodies(lost))
     if lost and not dry_run and store is not None:
         before = _count_bodies(lost)
@@ -57,9 +64,11 @@ async def repair_packs(
         search = BodySearch(store, client.nodes.map, group, wanted)
         await _restore_bodies(client, group, search, cluster_id)
         result.notes += search.notes
-        lost = (await client.check(group)).lost
+        packs = await check()
+        lost = packs.lost
         result.from_backup = max(0, before - _count_bodies(lost))
     result.remaining, result.problems = _count_bodies(lost), [each.problem for each in lost]
+    result.references = packs.references
     return result
 
 

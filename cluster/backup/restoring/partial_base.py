@@ -49,6 +49,7 @@ class PartialBase:
         self._numbers = list(range(len(base.state)))  # Damaged chunks are removed.
         self._damage: dict[int, ChunkDamage] = {}
         self.lost_bodies: dict[BackupChunk, str] = {}  # A description of each damaged chunk.
+        self.absent = set[tuple[int, int]]()  # `load_bodies` has not found these.
         self._last_keys: dict[int, bytes] = {}
         self._first_keys: dict[int, bytes] = {}  # By the number of each chunk that is loaded.
         self._single_reads = 0
@@ -94,6 +95,7 @@ class PartialBase:
         for index, ordinal in positions:
             if self._engine.body(self._base.group, index, ordinal) is not None:
                 continue  # The log has delivered or recalled this body.
+            self.absent.add((index, ordinal))
             number = bisect_right(chunks, index, key=lambda each: each.first_index) - 1
             if number >= 0 and index <= chunks[number].last_index:
                 wanted[chunks[number]].add((index, ordinal))
@@ -105,6 +107,7 @@ class PartialBase:
                 continue
             kept = [row for row in rows if keys.relative_body_position(row[0]) in wanted[chunk]]
             self._engine.load_rows(self._base.group, keys.BODY, kept)
+            self.absent.difference_update(keys.relative_body_position(key) for key, _ in kept)
 
     def _find_chunks(self, start: bytes, end: bytes) -> range:
         return range(self._find_chunk(start), self._find_chunk(end) + 1)

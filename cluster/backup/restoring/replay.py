@@ -21,6 +21,7 @@ import google_crc32c
 
 from mailraft.cluster.backup.format.chunks import iter_packs
 from mailraft.cluster.backup.format.envelope import DamagedBackupError
+from mailraft.cluster.backup.format.forced_marks import describe_abandoned, find_abandoned
 from mailraft.cluster.backup.format.manifest import (
     BackupChunk,
     BackupManifest,
@@ -32,6 +33,7 @@ from mailraft.cluster.backup.format.store import BackupStore, NotStoredError
 from mailraft.cluster.backup.restoring.archived_log import ChildStartEntry, LogAfterBackup
 from mailraft.cluster.backup.restoring.base_backups import BaseBackups, NotArchivedError
 from mailraft.cluster.backup.restoring.known_backups import KnownBackups
+from mailraft.cluster.backup.restoring.other_copies import load_other_copies
 from mailraft.cluster.backup.restoring.partial_base import PartialBase
 from mailraft.cluster.backup.restoring.rewinds import find_last_rewind, list_wrong_dates
 from mailraft.cluster.backup.restoring.shard_state import ShardState
@@ -68,6 +70,7 @@ from mailraft.node.engine.snapshot import (
 )
 from mailraft.node.engine.store import NodeStore
 from mailraft.node.mailstore import shard_clock
+from mailraft.node.mailstore.cold.rows import Position
 from mailraft.node.mailstore.machine import MailStateMachine
 from mailraft.node.mailstore.splits import ownership
 
@@ -108,6 +111,25 @@ class RestoredShard(ShardState):
 
     def body(self, index: int, ordinal: int) -> bytes | None:
         return self._store.body(self.group, index, ordinal)
+
+    def add_body(self, position: Position, stored: bytes) -> None:
+        """Store a body that the base backup lacks."""
+        self._store.replace_body(self.group, *position, stored)
+
+    def find_absent_bodies(self) -> set[Position]:
+        """Return the bodies that the base backup could not supply, and that the state needs.
+
+        If the base is loaded on demand, only those count that have been asked for.
+        """
+        if self.partial is not None:
+            candidates = set(self.partial.absent)
+        else:
+            candidates = {each for each in self.omitted if self.view.get(keys.blob(*each))}
+            for chunk in self.lost_bodies:
+                start = keys.blob(chunk.first_index, 0)
+                rows = self.view.scan(start, keys.blob(chunk.last_index + 1, 0))
+                candidates.update(keys.parse_blob(key) for key, _ in rows)
+        return {each for each in candidates if self.body(*each) is None}
 
     def snapshot(self, *, bodies_above: int) -> SnapshotSource:
         """Return the loaded state, with the bodies of the entries after `bodies_above`."""
@@ -176,9 +198,10 @@ def reconstruct_shard(
     that was archived before the shard's forced recovery with that number. The temporary engine is
     created in `scratch_directory`. See `load_shard` for `on_demand`.
 
-    `find_unreadable` reads what the caller needs, and describes the lost messages. If a chunk that
-    it needs is damaged, older backups are tried. Messages that remain lost are listed in
-    `unreadable`. With `accept_partial`, an earlier state is returned if the log ends too soon.
+    `find_unreadable` reads what the caller needs, and describes the lost messages. Bodies that the
+    base lacks are taken from other backups or the log. If that does not replace a damaged chunk,
+    older backups are tried. Messages that remain lost are listed in `unreadable`.
+    With `accept_partial`, an earlier state is returned if the log ends too soon.
 
     Raises NotArchivedError, DamagedBackupError or NotStoredError.
     """
@@ -264,8 +287,30 @@ class _ShardReplay:
             shard.shortfall = self._find_wrong_date(base, log.group, shard.position[0])
         if shard.shortfall is not None:
             shard.notes.append(f"the restore is partial: {shard.shortfall}")
+        shard.notes += self._list_warnings(log, is_short=shard.shortfall is not None)
         shard.unreadable = self.find_unreadable(shard)
+        # If the base is loaded on demand, only that read has shown which bodies are needed.
+        if count := load_other_copies(self.store, self.known.manifests, shard):
+            causes = dict.fromkeys(shard.lost_bodies.values())
+            shard.notes.append(
+                f"{count} bodies that the backup {base.id} lacks were taken from other files of "
+                "the store" + "".join(f"; {each}" for each in causes)
+            )
+            shard.unreadable = self.find_unreadable(shard)
         return shard
+
+    def _list_warnings(self, log: LogAfterBackup, *, is_short: bool) -> list[str]:
+        """Say why a restore without a time may not be the state that the operator expects."""
+        goal = self.goal
+        if goal.at_ms is not None or goal.before_history:
+            return []
+        warnings = []
+        if log.stop_reason and not is_short:
+            warnings.append(f"the restore of shard {log.group} ends early: {log.stop_reason}")
+        newest = self.known.manifests[-1]
+        if log.group in find_abandoned(self.store, newest):
+            warnings.append(describe_abandoned(log.group))
+        return warnings
 
     def _find_wrong_date(self, base: BackupManifest, group: int, index: int) -> ClusterError | None:
         """Return an error if a wrong clock may have ended the replay at `index`."""
@@ -355,12 +400,13 @@ def load_shard(
                 row = encode_row(keys.SHARD_RECORD, encode_applied(_get_applied(shard)))
                 _install(engine, shard, [build_pack(0, STATE_FAMILY, 1, row)], on_pack)
                 partial = PartialBase(engine, store, shard, on_progress)
-                yield RestoredShard(engine, shard.group, partial, slots)
+                restored = RestoredShard(engine, shard.group, partial, slots)
             else:
                 restored = RestoredShard(engine, shard.group, assigned=slots)
                 packs = iter_packs(store, shard, on_progress, restored.lost_bodies)
                 _install(engine, shard, packs, on_pack)
-                yield restored
+            restored.omitted = frozenset(shard.omitted)
+            yield restored
         finally:
             engine.close()
 

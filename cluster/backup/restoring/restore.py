@@ -15,6 +15,7 @@ from mailraft.accounts.copy.target import read_state
 from mailraft.cluster.backup.concurrency import call_store, enter_store
 from mailraft.cluster.backup.format.archive import list_segment_names, load_head, read_head
 from mailraft.cluster.backup.format.envelope import DamagedBackupError
+from mailraft.cluster.backup.format.forced_marks import describe_abandoned
 from mailraft.cluster.backup.format.manifest import SlotOwner, list_manifest_names
 from mailraft.cluster.backup.format.store import BackupStore, NotStoredError
 from mailraft.cluster.backup.pack_client import PackClient
@@ -54,7 +55,7 @@ from mailraft.cluster.backup.restoring.renamed import suggest_other_name
 from mailraft.cluster.backup.restoring.replay import RestoredShard, reconstruct_shard
 from mailraft.cluster.backup.restoring.rights import SavedRights
 from mailraft.cluster.backup.restoring.snapshot_source import BackupSnapshotSource, list_unreadable
-from mailraft.cluster.backup.shard_map import find_shard
+from mailraft.cluster.backup.shard_map import count_recoveries_of, find_shard
 from mailraft.cluster.errors import ClusterError, ExitCode
 from mailraft.common.concurrency import run_concurrently
 from mailraft.node.consensus.forcing import count_forced_recoveries
@@ -136,7 +137,8 @@ async def restore_account(
     path, only the missing messages of that mailbox and its descendants are added. Quotas are
     ignored.
 
-    Nothing is written if the requested state is incomplete, unless `accept_partial` is set. A
+    Nothing is written if the requested state is incomplete, unless `accept_partial` is set.
+    Messages whose bodies the backup omits are skipped in any case, and listed in `damaged`. A
     restore to the end of an archive whose head file is lost implies `keep_new`.
 
     Raises AccountAbsentAtTimeError, MailboxAbsentAtTimeError, NotArchivedError, DamagedBackupError
@@ -168,6 +170,8 @@ async def restore_account(
             message = f"account {account_id!r} did not exist at that time"
             hint = await suggest_other_name(target.client, account_id)
             raise AccountAbsentAtTimeError("; ".join([message, *shard.notes]), hint)
+        if at_ms is None and not backup and not before_recovery:
+            _warn_if_abandoned(shard, target, cluster_id, account_id)
         # The last segments may have been lost together with the head file.
         may_end_early = at_ms is None and await call_store(store, _has_lost_head, store, cluster_id)
         restore = AccountRestore(
@@ -210,6 +214,17 @@ async def _restore_lost_changes(
     if live is None:
         return await restore.write(snapshot, name, start_state)
     return await restore_old_mailbox(restore, snapshot, old, live, start_state, grantees)
+
+
+def _warn_if_abandoned(
+    shard: RestoredShard, target: RestoreTarget, cluster_id: str, account_id: str
+) -> None:
+    """Add a note if the cluster knows of a forced recovery that no backup service has marked."""
+    if target.map.cluster_id != cluster_id:
+        return
+    note = describe_abandoned(find_shard(target.map, account_id))
+    if count_recoveries_of(target.map, account_id) > shard.history and note not in shard.notes:
+        shard.notes.append(note)
 
 
 def _has_lost_head(store: BackupStore, cluster_id: str) -> bool:

@@ -14,6 +14,9 @@ from mailraft.node.engine import keys
 from mailraft.node.mailstore.splits import ownership
 from mailraft.wire.slots import compute_slot
 
+# The description of a message ends with this if its backup states that it lacks the body.
+OMITTED = "the backup omits its body, and no other file of the store has it"
+
 
 class ShardState(abc.ABC):
     """The rows and the bodies of a shard at one point of its log."""
@@ -31,6 +34,7 @@ class ShardState(abc.ABC):
         self.notes: list[str] = []  # These name the damaged files that were skipped.
         # This describes each damaged chunk of bodies that was to be loaded.
         self.lost_bodies: dict[BackupChunk, str] = partial.lost_bodies if partial else {}
+        self.omitted: frozenset[tuple[int, int]] = frozenset()  # The base backup omits these.
         self.unreadable: list[str] = []  # The wanted messages whose bodies are lost.
         self.shortfall: ClusterError | None = None  # Why this is not the requested state.
 
@@ -61,6 +65,8 @@ class ShardState(abc.ABC):
 
     def describe_missing_body(self, index: int, ordinal: int) -> str:
         """Return why `body` has returned None."""
+        if (index, ordinal) in self.omitted:
+            return OMITTED
         for chunk, problem in self.lost_bodies.items():
             if chunk.first_index <= index <= chunk.last_index:
                 return problem

@@ -107,7 +107,7 @@ class BackupSnapshotSource:
         try:
             self.snapshot.read_raw(record)
         except DamagedBackupError as error:
-            return f"{self.snapshot.account_id}, message {record.message}: {error}"
+            return f"{self.snapshot.account_id}, {self.snapshot.describe_message(record)}: {error}"
         return ""
 
     async def read_small_bodies(self, messages: Sequence[message_pb2.Message]) -> dict[str, bytes]:
@@ -118,7 +118,9 @@ class BackupSnapshotSource:
         try:
             return self.snapshot.read_raw(record)
         except DamagedBackupError as error:
-            raise DamagedMessageError(f"message {record.message}: {error}") from error
+            raise DamagedMessageError(
+                f"{self.snapshot.describe_message(record)}: {error}"
+            ) from error
 
     async def read_documents(self, names: Sequence[str]) -> dict[str, document_pb2.Document]:
         return {

@@ -22,13 +22,14 @@ from mailraft.cluster.cli.backup.options import (
 from mailraft.cluster.cli.output import (
     Output,
     OutputOption,
+    fail,
     print_result,
     print_warnings,
     report_errors,
 )
 from mailraft.cluster.cli.quantities import make_duration_parser, parse_mebibytes
 from mailraft.cluster.cli.session import CommandSession, DryRunOption, admin_command
-from mailraft.cluster.errors import SettingsError
+from mailraft.cluster.errors import ExitCode, SettingsError
 from mailraft.cluster.volumes.commands import check_backup_store
 from mailraft.common.progress import show_progress
 
@@ -77,7 +78,7 @@ async def create(
         bool,
         typer.Option(
             "--skip-lost-bodies",
-            help="Omit the bodies that the cluster has lost, such as those of a missing pack.",
+            help="Exit with status 0 if only lost bodies are omitted, as for a missing pack.",
         ),
     ] = False,
     rate: RateOption = 0,
@@ -88,6 +89,9 @@ async def create(
 
     The backup is incremental: message bodies that are already in the previous backup are verified
     in the store, and read from the cluster only if they are missing or damaged.
+
+    A body that no replica can read is omitted, and a later backup adds it. The command then exits
+    with status 1, or with 3 if the cause may pass, such as an outage of cold storage.
 
     Example: mailraft backup create --store /srv/backup
     """
@@ -107,8 +111,13 @@ async def create(
             session.print_result(line, {"shards": len(nodes.groups), "parent": parent}, dry=True)
             return
         backup_store = await asyncio.to_thread(open_backup_store, store, key_file, create=True)
-        manifest = await _take_backup(session, nodes, backup_store, full, rate, skip_lost_bodies)
+        manifest = await _take_backup(session, nodes, backup_store, full, rate)
     session.print_result(_format_summary(manifest), inspection.manifest_to_json(manifest))
+    is_temporary = any(each.is_omission_temporary for each in manifest.shards)
+    if is_temporary or (manifest.omitted_bodies and not skip_lost_bodies):
+        message = f"the backup {manifest.id} has everything except {manifest.omitted_bodies} bodies"
+        code = ExitCode.UNAVAILABLE if is_temporary else ExitCode.FAILED
+        fail(session.output, "BACKUP_INCOMPLETE", message, inspection.INCOMPLETE_HINT, code)
 
 
 @app.command()
@@ -305,7 +314,6 @@ async def _take_backup(
     store: BackupStore,
     full: bool,
     rate: int,
-    skip_lost: bool = False,
     *,
     restorer: LostBodyRestorer | None = None,
 ) -> BackupManifest:
@@ -325,19 +333,16 @@ async def _take_backup(
             store,
             settings=settings,
             full=full,
-            skip_lost=skip_lost,
+            allow_incomplete=True,
             is_log_archived=restorer is not None,
-            is_unrecoverable=restorer.is_unrecoverable if restorer is not None else None,
+            restore_lost=restorer.step if restorer is not None else None,
             bytes_per_s=rate << 20,
             on_progress=bar.advance,
         )
-    if manifest.omitted_bodies:
-        warning = (
-            f"the backup omits {manifest.omitted_bodies} bodies that the cluster had lost; "
-            "`mailraft backup verify` names their accounts; after a repair, take one with --full"
-        )
-        print_warnings([warning])
-    await nodes.record_backup()
+    if omission := manifest.describe_omission():
+        print_warnings([f"{omission}; `mailraft backup verify` names their messages"])
+    else:
+        await nodes.record_backup()
     return manifest
 
 
@@ -378,9 +383,13 @@ def _print_archive_progress(session: CommandSession, report: ArchiveProgress) ->
     line += f" behind={report.behind_s:.1f} s"
     if report.failed:
         line += f" failed={len(report.failed)}: {next(iter(report.failed.values()))}"
+    if report.omitted_bodies:
+        line += f" omitted={sum(report.omitted_bodies.values())}"
     behind_s = None if math.isinf(report.behind_s) else round(report.behind_s, 3)
     failed = {str(group): reason for group, reason in report.failed.items()}
-    session.print_result(line, {**asdict(report), "behind_s": behind_s, "failed": failed})
+    omitted = {str(group): count for group, count in report.omitted_bodies.items()}
+    document = {**asdict(report), "behind_s": behind_s, "failed": failed, "omitted_bodies": omitted}
+    session.print_result(line, document)
 
 
 def _format_summary(manifest: BackupManifest) -> str:

@@ -23,6 +23,7 @@ from mailraft.cluster.cli.output import (
     fail,
     print_result,
     print_text,
+    print_warnings,
     report_errors,
 )
 from mailraft.cluster.errors import ExitCode
@@ -32,9 +33,11 @@ from mailraft.common.progress import show_progress
 if TYPE_CHECKING:
     from mailraft.cluster.backup.coverage import StoreCoverage
     from mailraft.cluster.backup.format.manifest import BackupManifest
+    from mailraft.cluster.backup.verify import VerificationResult
 
 # `backup list` verifies the checksums of files up to this total size, and the presence of all.
 LIST_READ_BYTES = 64 * 1024 * 1024
+INCOMPLETE_HINT = "remove the cause, and take another backup (docs/backup.md#incomplete-backups)"
 
 
 def list_(
@@ -46,7 +49,7 @@ def list_(
     """List the backups, the times that can be restored, and each gap.
 
     Checks that all files are present, but reads only the newest. Exits with status 1 if a file is
-    missing or damaged.
+    missing or damaged, or if the newest backup is incomplete.
 
     Example: mailraft backup list --store /srv/backup
     """
@@ -59,6 +62,7 @@ def list_(
         inventory = StoreInventory(backup_store, cluster_id)
         unread = inventory.read_files(LIST_READ_BYTES)
         coverage = compute_coverage(inventory)
+        incomplete = inventory.list_incomplete()
     manifests = inventory.backups.manifests
     problems = list(inventory.damaged.values())
     problems += coverage.list_problems(problems)
@@ -71,6 +75,7 @@ def list_(
         "backups": [manifest_to_json(each) for each in manifests],
         "coverage": asdict(coverage),
         "problems": problems,
+        "incomplete": incomplete,
         "unread_files": unread,
     }
     rows = [
@@ -93,9 +98,10 @@ def list_(
         if unread:
             print_text(f"{unread} files were not read; `mailraft backup verify` reads all")
         typer.echo(f"archived until {format_time(until_ms) if until_ms else '-'}")
-    for problem in problems:
+    print_warnings(each.describe_omission() for each in manifests[:-1] if each.omitted_bodies)
+    for problem in [*problems, *incomplete]:
         print_text(problem, err=True)
-    if problems:
+    if problems or incomplete:
         raise typer.Exit(ExitCode.FAILED)
 
 
@@ -114,7 +120,8 @@ def verify(
 
     Reads all data, and restores each shard of each backup into a temporary directory together with
     the archived log that follows it. Shows the times that can be restored and each gap. Lists any
-    problems and then exits with status 1.
+    problems, and the messages that cannot be restored, and then exits with status 1. It does so too
+    if the newest backup or a selected one is incomplete.
 
     Example: mailraft backup verify --store /srv/backup
     """
@@ -133,20 +140,33 @@ def verify(
             )
         if ids and result.backups < len(set(ids)) and not result.problems:
             raise BackupNotFoundError("no such backup", "see: mailraft backup list")
-    for problem in result.problems if output is Output.TABLE else ():
-        print_text(problem, err=True)
+    if output is Output.TABLE:
+        _print_findings(result)
     line = (
-        f"{'DAMAGED' if result.problems else 'OK'} backups={result.backups} shards={result.shards} "
+        f"{result.status} backups={result.backups} shards={result.shards} "
         f"rows={result.rows} bodies={result.bodies} segments={result.segments} "
         f"entries={result.entries} bytes={format_size(result.size_bytes)} "
         f"in {time.monotonic() - start_s:.1f} s"
     )
-    print_result(output, line, asdict(result))
+    print_result(output, line, {"status": result.status, **asdict(result)})
     if output is Output.TABLE:
         _print_coverage(result.coverage)
     if result.problems:
         message = f"{len(result.problems)} problems were found"
         fail(output, "BACKUP_DAMAGED", message, "they are listed above", ExitCode.FAILED)
+    if result.incomplete:
+        fail(output, "BACKUP_INCOMPLETE", result.incomplete[0], INCOMPLETE_HINT, ExitCode.FAILED)
+
+
+def _print_findings(result: VerificationResult) -> None:
+    print_warnings(result.warnings)
+    for problem in [*result.problems, *result.incomplete]:
+        print_text(problem, err=True)
+    for backup_id, messages in result.unreadable.items():
+        for message in messages:
+            print_text(f"{backup_id} cannot restore {message.description}", err=True)
+    if result.unlisted_messages:
+        print_text(f"{result.unlisted_messages} further messages cannot be restored", err=True)
 
 
 def _print_coverage(coverage: StoreCoverage) -> None:
@@ -164,6 +184,7 @@ def manifest_to_json(manifest: BackupManifest) -> dict[str, object]:
         "parent": manifest.parent,
         "size_bytes": manifest.size_bytes,
         "new_bytes": manifest.new_bytes,
+        "complete": not manifest.omitted_bodies,
         "shards": [
             {
                 "shard": each.group,
@@ -172,6 +193,7 @@ def manifest_to_json(manifest: BackupManifest) -> dict[str, object]:
                 "messages": each.messages,
                 "bodies": each.bodies,
                 "omitted_bodies": len(each.omitted),
+                "omission_cause": each.omission_cause,
             }
             for each in manifest.shards
         ],

@@ -84,12 +84,13 @@ async def restore_packs(
     """Restore the cold bodies of missing or damaged packs.
 
     The bodies are taken from other packs in the bucket or from the backups, and are stored on the
-    nodes until they move again. Messages keep their IDs and UIDs. Exits with status 1 if a body is
-    still lost. The command can safely be run again.
+    nodes until they move again. Messages keep their IDs and UIDs. If a body is still lost, the
+    command names its messages and exits with status 1. It can safely be run again.
 
     Example: mailraft restore packs --store /srv/backup
     """
     from mailraft.cluster.backup.restoring.packs import repair_packs
+    from mailraft.cluster.cli.operate.repair_report import format_reference, reference_to_json
 
     async with open_pack_client(session) as (client, cluster_map):
         cluster_id, backups = cluster_map.cluster_id, None
@@ -102,9 +103,14 @@ async def restore_packs(
     names = ("lost_packs", "lost", "from_bucket", "from_backup", "remaining")
     totals = {name: sum(getattr(each, name) for each in results) for name in names}
     line = "restored " + " ".join(f"{name}={count}" for name, count in totals.items())
-    session.print_result(line, {**totals, "shards": list(map(asdict, results))}, dry=dry_run)
+    shards = [
+        {**asdict(each), "references": list(map(reference_to_json, each.references))}
+        for each in results
+    ]
+    session.print_result(line, {**totals, "shards": shards}, dry=dry_run)
     for each in results if session.output is Output.TABLE else ():
-        for text in (*each.notes[:LISTED_MAX], *each.problems[:LISTED_MAX]):
+        messages = map(format_reference, each.references)
+        for text in (*each.notes[:LISTED_MAX], *each.problems[:LISTED_MAX], *messages):
             print_text(f"s{each.shard}: {text}", err=True)
     if totals["remaining"] and not dry_run:
         hint = "try another backup store" if store else "name a backup store with --store"

@@ -37,7 +37,7 @@ def format_report(results: Sequence[NodeScrubResult], lost: Sequence[LostMail]) 
         if shard.error:
             head += f", and their messages were not listed: {shard.error}"
         lines.append(head)
-        lines += (f"  {_format_reference(each)}" for each in shard.references)
+        lines += (f"  {format_reference(each)}" for each in shard.references)
     return "\n".join([*lines, *_iter_advice(results, lost)])
 
 
@@ -52,7 +52,7 @@ def report_to_json(
                 "shard": each.shard,
                 "bodies": each.bodies,
                 "error": each.error,
-                "references": [_reference_to_json(reference) for reference in each.references],
+                "references": [reference_to_json(reference) for reference in each.references],
             }
             for each in lost
         ],
@@ -76,7 +76,7 @@ def _format_node(node: NodeScrubResult) -> str:
     return f"{node.node}: {state}, {read}, {found}{repairs}"
 
 
-def _format_reference(reference: pb.LostReference) -> str:
+def format_reference(reference: pb.LostReference) -> str:
     if reference.kind == pb.LOST_REFERENCE_KIND_UNREFERENCED:
         return f"body {' '.join(_list_body_ids(reference))}, which no account refers to"
     fields = [f"upload of {reference.size_bytes} bytes"]
@@ -164,7 +164,7 @@ def _replica_to_json(replica: repair_pb2.ReplicaDamage) -> dict[str, object]:
     }
 
 
-def _reference_to_json(reference: pb.LostReference) -> dict[str, object]:
+def reference_to_json(reference: pb.LostReference) -> dict[str, object]:
     kind = pb.LostReferenceKind.Name(reference.kind)
     is_message = reference.kind in _MESSAGE_KINDS
     return {

@@ -32,6 +32,9 @@ class ReadShardRequest(_message.Message):
     BYTES_PER_S_FIELD_NUMBER: _builtins.int
     SKIP_LOST_BODIES_FIELD_NUMBER: _builtins.int
     FOLLOWS_SPLITS_FIELD_NUMBER: _builtins.int
+    OMIT_UNREADABLE_BODIES_FIELD_NUMBER: _builtins.int
+    WANTED_BODIES_FIELD_NUMBER: _builtins.int
+    BODIES_ONLY_FIELD_NUMBER: _builtins.int
     group: _builtins.int
     bodies_above: _builtins.int
     """The bodies of log entries up to and including this index are not sent."""
@@ -43,6 +46,16 @@ class ReadShardRequest(_message.Message):
     """The caller reads the children of a shard too. Without this, a shard that was part of a split
     fails with JOB_CONFLICT, because the backup could lack accounts or have them twice.
     """
+    omit_unreadable_bodies: _builtins.bool
+    """Omits every body that cannot be read, also if it is local or the bucket is unavailable. Nodes
+    before release 1.1.0 ignore this field and the following ones.
+    """
+    bodies_only: _builtins.bool
+    """The state is not sent."""
+    @_builtins.property
+    def wanted_bodies(self) -> _containers.RepeatedCompositeFieldContainer[_record_pb2.BodyPosition]:
+        """At most 20,000 bodies that are sent despite `bodies_above`, because an earlier backup omits them."""
+
     def __init__(
         self,
         *,
@@ -51,10 +64,13 @@ class ReadShardRequest(_message.Message):
         bytes_per_s: _builtins.int = ...,
         skip_lost_bodies: _builtins.bool = ...,
         follows_splits: _builtins.bool = ...,
+        omit_unreadable_bodies: _builtins.bool = ...,
+        wanted_bodies: _abc.Iterable[_record_pb2.BodyPosition] | None = ...,
+        bodies_only: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["bodies_above", b"bodies_above", "bytes_per_s", b"bytes_per_s", "follows_splits", b"follows_splits", "group", b"group", "skip_lost_bodies", b"skip_lost_bodies"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bodies_above", b"bodies_above", "bodies_only", b"bodies_only", "bytes_per_s", b"bytes_per_s", "follows_splits", b"follows_splits", "group", b"group", "omit_unreadable_bodies", b"omit_unreadable_bodies", "skip_lost_bodies", b"skip_lost_bodies", "wanted_bodies", b"wanted_bodies"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -62,35 +78,66 @@ Global___ReadShardRequest: _TypeAlias = ReadShardRequest  # noqa: Y015
 
 @_typing.final
 class ReadShardResponse(_message.Message):
-    """One frame of the stream, which consists of one `begin`, any number of `pack`s and one `end`."""
+    """One frame of the stream, which consists of one `begin`, any number of `pack`s and one `end`. With
+    `omit_unreadable_bodies`, an `omission` may precede the `end`.
+    """
 
     DESCRIPTOR: _descriptor.Descriptor
 
     BEGIN_FIELD_NUMBER: _builtins.int
     PACK_FIELD_NUMBER: _builtins.int
     END_FIELD_NUMBER: _builtins.int
+    OMISSION_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def begin(self) -> Global___ReadShardBegin: ...
     @_builtins.property
     def pack(self) -> _snapshot_pb2.SnapshotPack: ...
     @_builtins.property
     def end(self) -> _snapshot_pb2.SnapshotEnd: ...
+    @_builtins.property
+    def omission(self) -> Global___BodyOmission: ...
     def __init__(
         self,
         *,
         begin: Global___ReadShardBegin | None = ...,
         pack: _snapshot_pb2.SnapshotPack | None = ...,
         end: _snapshot_pb2.SnapshotEnd | None = ...,
+        omission: Global___BodyOmission | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["begin", b"begin", "end", b"end", "frame", b"frame", "pack", b"pack"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["begin", b"begin", "end", b"end", "frame", b"frame", "omission", b"omission", "pack", b"pack"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["begin", b"begin", "end", b"end", "frame", b"frame", "pack", b"pack"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["begin", b"begin", "end", b"end", "frame", b"frame", "omission", b"omission", "pack", b"pack"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_frame: _TypeAlias = _typing.Literal["begin", "pack", "end"]  # noqa: Y015
+    _WhichOneofReturnType_frame: _TypeAlias = _typing.Literal["begin", "pack", "end", "omission"]  # noqa: Y015
     _WhichOneofArgType_frame: _TypeAlias = _typing.Literal["frame", b"frame"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_frame) -> _WhichOneofReturnType_frame | None: ...
 
 Global___ReadShardResponse: _TypeAlias = ReadShardResponse  # noqa: Y015
+
+@_typing.final
+class BodyOmission(_message.Message):
+    """Says why the node could not read some bodies. If there were several causes, it has only one."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    CAUSE_FIELD_NUMBER: _builtins.int
+    IS_TEMPORARY_FIELD_NUMBER: _builtins.int
+    cause: _builtins.str
+    is_temporary: _builtins.bool
+    """A body may be readable again without a repair, for example after an outage of the bucket."""
+    def __init__(
+        self,
+        *,
+        cause: _builtins.str = ...,
+        is_temporary: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cause", b"cause", "is_temporary", b"is_temporary"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___BodyOmission: _TypeAlias = BodyOmission  # noqa: Y015
 
 @_typing.final
 class ReadShardBegin(_message.Message):

@@ -24,7 +24,7 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n(mailraft/internal/v1/backup_status.proto\x12\x14mailraft.internal.v1\"\xb3\x01\n\x0c\x42\x61\x63kupStatus\x12\x37\n\x06shards\x18\x01 \x03(\x0b\x32\'.mailraft.internal.v1.ShardBackupStatus\x12\x15\n\rprune_problem\x18\x02 \x01(\t\x12\x16\n\x0e\x62\x61\x63kup_problem\x18\x03 \x01(\t\x12\x15\n\rdamaged_files\x18\x04 \x01(\r\x12\x14\n\x0c\x64\x61maged_name\x18\x05 \x01(\t\x12\x0e\n\x06\x61ge_ms\x18\x06 \x01(\x04\"j\n\x11ShardBackupStatus\x12\r\n\x05group\x18\x01 \x01(\r\x12\x0e\n\x06lag_ms\x18\x02 \x01(\x04\x12\x14\n\x0chas_open_gap\x18\x03 \x01(\x08\x12\x0c\n\x04gaps\x18\x04 \x01(\r\x12\x12\n\nis_damaged\x18\x05 \x01(\x08\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n(mailraft/internal/v1/backup_status.proto\x12\x14mailraft.internal.v1\"\xc5\x01\n\x0c\x42\x61\x63kupStatus\x12\x37\n\x06shards\x18\x01 \x03(\x0b\x32\'.mailraft.internal.v1.ShardBackupStatus\x12\x15\n\rprune_problem\x18\x02 \x01(\t\x12\x16\n\x0e\x62\x61\x63kup_problem\x18\x03 \x01(\t\x12\x15\n\rdamaged_files\x18\x04 \x01(\r\x12\x14\n\x0c\x64\x61maged_name\x18\x05 \x01(\t\x12\x0e\n\x06\x61ge_ms\x18\x06 \x01(\x04\x12\x10\n\x08omission\x18\x07 \x01(\t\"\x82\x01\n\x11ShardBackupStatus\x12\r\n\x05group\x18\x01 \x01(\r\x12\x0e\n\x06lag_ms\x18\x02 \x01(\x04\x12\x14\n\x0chas_open_gap\x18\x03 \x01(\x08\x12\x0c\n\x04gaps\x18\x04 \x01(\r\x12\x12\n\nis_damaged\x18\x05 \x01(\x08\x12\x16\n\x0eomitted_bodies\x18\x06 \x01(\x04\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -32,7 +32,7 @@ _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'mailraft.internal.v1.backup
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
   _globals['_BACKUPSTATUS']._serialized_start=67
-  _globals['_BACKUPSTATUS']._serialized_end=246
-  _globals['_SHARDBACKUPSTATUS']._serialized_start=248
-  _globals['_SHARDBACKUPSTATUS']._serialized_end=354
+  _globals['_BACKUPSTATUS']._serialized_end=264
+  _globals['_SHARDBACKUPSTATUS']._serialized_start=267
+  _globals['_SHARDBACKUPSTATUS']._serialized_end=397
 # @@protoc_insertion_point(module_scope)

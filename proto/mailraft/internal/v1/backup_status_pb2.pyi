@@ -32,6 +32,7 @@ class BackupStatus(_message.Message):
     DAMAGED_FILES_FIELD_NUMBER: _builtins.int
     DAMAGED_NAME_FIELD_NUMBER: _builtins.int
     AGE_MS_FIELD_NUMBER: _builtins.int
+    OMISSION_FIELD_NUMBER: _builtins.int
     prune_problem: _builtins.str
     """Why the last prune or the last base backup failed. Empty if it succeeded."""
     backup_problem: _builtins.str
@@ -40,6 +41,10 @@ class BackupStatus(_message.Message):
     damaged_name: _builtins.str
     age_ms: _builtins.int
     """The time since the node received the report."""
+    omission: _builtins.str
+    """Describes what the newest backup omits. Unless a backup has failed, `backup_problem` has the same
+    text, so that releases before 1.1.0 raise an alarm too.
+    """
     @_builtins.property
     def shards(self) -> _containers.RepeatedCompositeFieldContainer[Global___ShardBackupStatus]:
         """Empty if an operator has given up the backup service."""
@@ -53,10 +58,11 @@ class BackupStatus(_message.Message):
         damaged_files: _builtins.int = ...,
         damaged_name: _builtins.str = ...,
         age_ms: _builtins.int = ...,
+        omission: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["age_ms", b"age_ms", "backup_problem", b"backup_problem", "damaged_files", b"damaged_files", "damaged_name", b"damaged_name", "prune_problem", b"prune_problem", "shards", b"shards"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["age_ms", b"age_ms", "backup_problem", b"backup_problem", "damaged_files", b"damaged_files", "damaged_name", b"damaged_name", "omission", b"omission", "prune_problem", b"prune_problem", "shards", b"shards"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -71,6 +77,7 @@ class ShardBackupStatus(_message.Message):
     HAS_OPEN_GAP_FIELD_NUMBER: _builtins.int
     GAPS_FIELD_NUMBER: _builtins.int
     IS_DAMAGED_FIELD_NUMBER: _builtins.int
+    OMITTED_BODIES_FIELD_NUMBER: _builtins.int
     group: _builtins.int
     lag_ms: _builtins.int
     """The writes of this period before the report may be missing from the archive."""
@@ -80,6 +87,8 @@ class ShardBackupStatus(_message.Message):
     """The number of gaps in the retained log, including those that a base backup has ended."""
     is_damaged: _builtins.bool
     """A restore of the shard may need one of the damaged files."""
+    omitted_bodies: _builtins.int
+    """The number of bodies that the newest backup omits, because no replica could read them."""
     def __init__(
         self,
         *,
@@ -88,10 +97,11 @@ class ShardBackupStatus(_message.Message):
         has_open_gap: _builtins.bool = ...,
         gaps: _builtins.int = ...,
         is_damaged: _builtins.bool = ...,
+        omitted_bodies: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["gaps", b"gaps", "group", b"group", "has_open_gap", b"has_open_gap", "is_damaged", b"is_damaged", "lag_ms", b"lag_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["gaps", b"gaps", "group", b"group", "has_open_gap", b"has_open_gap", "is_damaged", b"is_damaged", "lag_ms", b"lag_ms", "omitted_bodies", b"omitted_bodies"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

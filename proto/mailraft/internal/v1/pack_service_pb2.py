@@ -22,11 +22,12 @@ _runtime_version.ValidateProtobufRuntimeVersion(
 _sym_db = _symbol_database.Default()
 
 
+from mailraft.internal.v1 import audit_service_pb2 as mailraft_dot_internal_dot_v1_dot_audit__service__pb2
 from mailraft.internal.v1 import record_pb2 as mailraft_dot_internal_dot_v1_dot_record__pb2
 from mailraft.v1 import options_pb2 as mailraft_dot_v1_dot_options__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\'mailraft/internal/v1/pack_service.proto\x12\x14mailraft.internal.v1\x1a!mailraft/internal/v1/record.proto\x1a\x19mailraft/v1/options.proto\"0\n\x11\x43heckPacksRequest\x12\r\n\x05group\x18\x01 \x01(\r\x12\x0c\n\x04read\x18\x02 \x01(\x08\"\x82\x01\n\x12\x43heckPacksResponse\x12.\n\x04lost\x18\x01 \x01(\x0b\x32\x1e.mailraft.internal.v1.LostPackH\x00\x12\x32\n\x06totals\x18\x02 \x01(\x0b\x32 .mailraft.internal.v1.PackTotalsH\x00\x42\x08\n\x06result\"O\n\x08LostPack\x12\x0f\n\x07problem\x18\x01 \x01(\t\x12\x32\n\x06\x62odies\x18\x02 \x03(\x0b\x32\".mailraft.internal.v1.BodyPosition\"/\n\nPackTotals\x12\r\n\x05packs\x18\x01 \x01(\x04\x12\x12\n\nread_packs\x18\x02 \x01(\x04\"$\n\x13SalvagePacksRequest\x12\r\n\x05group\x18\x01 \x01(\r\"&\n\x14SalvagePacksResponse\x12\x0e\n\x06\x62odies\x18\x01 \x01(\x04\"U\n\x14RestoreBodiesRequest\x12\r\n\x05group\x18\x01 \x01(\r\x12.\n\x06\x62odies\x18\x02 \x03(\x0b\x32\x1e.mailraft.internal.v1.BodyCopy\":\n\x08\x42odyCopy\x12\r\n\x05index\x18\x01 \x01(\x04\x12\x0f\n\x07ordinal\x18\x02 \x01(\r\x12\x0e\n\x06stored\x18\x03 \x01(\x0c\"M\n\x15RestoreBodiesResponse\x12\x34\n\x08rejected\x18\x01 \x03(\x0b\x32\".mailraft.internal.v1.BodyPosition\"]\n\x13MoveMessagesRequest\x12\r\n\x05group\x18\x01 \x01(\r\x12\x37\n\x08\x61\x63\x63ounts\x18\x02 \x03(\x0b\x32%.mailraft.internal.v1.AccountMessages\"7\n\x0f\x41\x63\x63ountMessages\x12\x12\n\naccount_id\x18\x01 \x01(\t\x12\x10\n\x08messages\x18\x02 \x03(\x04\"&\n\x14MoveMessagesResponse\x12\x0e\n\x06\x62odies\x18\x01 \x01(\x04\"?\n\x17\x44ropUnknownPacksRequest\x12\r\n\x05group\x18\x01 \x01(\r\x12\x15\n\rvalidate_only\x18\x02 \x01(\x08\")\n\x18\x44ropUnknownPacksResponse\x12\r\n\x05packs\x18\x01 \x01(\x04\":\n\x12\x44\x65tachPacksRequest\x12\r\n\x05group\x18\x01 \x01(\r\x12\x15\n\rvalidate_only\x18\x02 \x01(\x08\"\x15\n\x13\x44\x65tachPacksResponse\"9\n\x11\x43laimPacksRequest\x12\r\n\x05group\x18\x01 \x01(\r\x12\x15\n\rvalidate_only\x18\x02 \x01(\x08\"*\n\x12\x43laimPacksResponse\x12\x14\n\x0cother_claims\x18\x01 \x01(\r2\xbf\x06\n\x0bPackService\x12n\n\nCheckPacks\x12\'.mailraft.internal.v1.CheckPacksRequest\x1a(.mailraft.internal.v1.CheckPacksResponse\"\x0b\xaa\xaa\xd2\x1b\x06\x08\x0b\x12\x02\x05\x06\x30\x01\x12s\n\x0cSalvagePacks\x12).mailraft.internal.v1.SalvagePacksRequest\x1a*.mailraft.internal.v1.SalvagePacksResponse\"\x0c\xaa\xaa\xd2\x1b\x07\x08\x0b\x12\x01\x05\x18\x01\x12v\n\rRestoreBodies\x12*.mailraft.internal.v1.RestoreBodiesRequest\x1a+.mailraft.internal.v1.RestoreBodiesResponse\"\x0c\xaa\xaa\xd2\x1b\x07\x08\x0b\x12\x01\x05\x18\x01\x12q\n\x0cMoveMessages\x12).mailraft.internal.v1.MoveMessagesRequest\x1a*.mailraft.internal.v1.MoveMessagesResponse\"\n\xaa\xaa\xd2\x1b\x05\x08\x0b\x12\x01\x05\x12\x7f\n\x10\x44ropUnknownPacks\x12-.mailraft.internal.v1.DropUnknownPacksRequest\x1a..mailraft.internal.v1.DropUnknownPacksResponse\"\x0c\xaa\xaa\xd2\x1b\x07\x08\x0b\x12\x01\x05\x18\x01\x12p\n\x0b\x44\x65tachPacks\x12(.mailraft.internal.v1.DetachPacksRequest\x1a).mailraft.internal.v1.DetachPacksResponse\"\x0c\xaa\xaa\xd2\x1b\x07\x08\x0b\x12\x01\x05\x18\x01\x12m\n\nClaimPacks\x12\'.mailraft.internal.v1.ClaimPacksRequest\x1a(.mailraft.internal.v1.ClaimPacksResponse\"\x0c\xaa\xaa\xd2\x1b\x07\x08\x0b\x12\x01\x05\x18\x01\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\'mailraft/internal/v1/pack_service.proto\x12\x14mailraft.internal.v1\x1a(mailraft/internal/v1/audit_service.proto\x1a!mailraft/internal/v1/record.proto\x1a\x19mailraft/v1/options.proto\"G\n\x11\x43heckPacksRequest\x12\r\n\x05group\x18\x01 \x01(\r\x12\x0c\n\x04read\x18\x02 \x01(\x08\x12\x15\n\rlist_messages\x18\x03 \x01(\x08\"\xbc\x01\n\x12\x43heckPacksResponse\x12.\n\x04lost\x18\x01 \x01(\x0b\x32\x1e.mailraft.internal.v1.LostPackH\x00\x12\x32\n\x06totals\x18\x02 \x01(\x0b\x32 .mailraft.internal.v1.PackTotalsH\x00\x12\x38\n\treference\x18\x03 \x01(\x0b\x32#.mailraft.internal.v1.LostReferenceH\x00\x42\x08\n\x06result\"O\n\x08LostPack\x12\x0f\n\x07problem\x18\x01 \x01(\t\x12\x32\n\x06\x62odies\x18\x02 \x03(\x0b\x32\".mailraft.internal.v1.BodyPosition\"/\n\nPackTotals\x12\r\n\x05packs\x18\x01 \x01(\x04\x12\x12\n\nread_packs\x18\x02 \x01(\x04\"$\n\x13SalvagePacksRequest\x12\r\n\x05group\x18\x01 \x01(\r\"&\n\x14SalvagePacksResponse\x12\x0e\n\x06\x62odies\x18\x01 \x01(\x04\"U\n\x14RestoreBodiesRequest\x12\r\n\x05group\x18\x01 \x01(\r\x12.\n\x06\x62odies\x18\x02 \x03(\x0b\x32\x1e.mailraft.internal.v1.BodyCopy\":\n\x08\x42odyCopy\x12\r\n\x05index\x18\x01 \x01(\x04\x12\x0f\n\x07ordinal\x18\x02 \x01(\r\x12\x0e\n\x06stored\x18\x03 \x01(\x0c\"M\n\x15RestoreBodiesResponse\x12\x34\n\x08rejected\x18\x01 \x03(\x0b\x32\".mailraft.internal.v1.BodyPosition\"]\n\x13MoveMessagesRequest\x12\r\n\x05group\x18\x01 \x01(\r\x12\x37\n\x08\x61\x63\x63ounts\x18\x02 \x03(\x0b\x32%.mailraft.internal.v1.AccountMessages\"7\n\x0f\x41\x63\x63ountMessages\x12\x12\n\naccount_id\x18\x01 \x01(\t\x12\x10\n\x08messages\x18\x02 \x03(\x04\"&\n\x14MoveMessagesResponse\x12\x0e\n\x06\x62odies\x18\x01 \x01(\x04\"?\n\x17\x44ropUnknownPacksRequest\x12\r\n\x05group\x18\x01 \x01(\r\x12\x15\n\rvalidate_only\x18\x02 \x01(\x08\")\n\x18\x44ropUnknownPacksResponse\x12\r\n\x05packs\x18\x01 \x01(\x04\":\n\x12\x44\x65tachPacksRequest\x12\r\n\x05group\x18\x01 \x01(\r\x12\x15\n\rvalidate_only\x18\x02 \x01(\x08\"\x15\n\x13\x44\x65tachPacksResponse\"9\n\x11\x43laimPacksRequest\x12\r\n\x05group\x18\x01 \x01(\r\x12\x15\n\rvalidate_only\x18\x02 \x01(\x08\"*\n\x12\x43laimPacksResponse\x12\x14\n\x0cother_claims\x18\x01 \x01(\r2\xbf\x06\n\x0bPackService\x12n\n\nCheckPacks\x12\'.mailraft.internal.v1.CheckPacksRequest\x1a(.mailraft.internal.v1.CheckPacksResponse\"\x0b\xaa\xaa\xd2\x1b\x06\x08\x0b\x12\x02\x05\x06\x30\x01\x12s\n\x0cSalvagePacks\x12).mailraft.internal.v1.SalvagePacksRequest\x1a*.mailraft.internal.v1.SalvagePacksResponse\"\x0c\xaa\xaa\xd2\x1b\x07\x08\x0b\x12\x01\x05\x18\x01\x12v\n\rRestoreBodies\x12*.mailraft.internal.v1.RestoreBodiesRequest\x1a+.mailraft.internal.v1.RestoreBodiesResponse\"\x0c\xaa\xaa\xd2\x1b\x07\x08\x0b\x12\x01\x05\x18\x01\x12q\n\x0cMoveMessages\x12).mailraft.internal.v1.MoveMessagesRequest\x1a*.mailraft.internal.v1.MoveMessagesResponse\"\n\xaa\xaa\xd2\x1b\x05\x08\x0b\x12\x01\x05\x12\x7f\n\x10\x44ropUnknownPacks\x12-.mailraft.internal.v1.DropUnknownPacksRequest\x1a..mailraft.internal.v1.DropUnknownPacksResponse\"\x0c\xaa\xaa\xd2\x1b\x07\x08\x0b\x12\x01\x05\x18\x01\x12p\n\x0b\x44\x65tachPacks\x12(.mailraft.internal.v1.DetachPacksRequest\x1a).mailraft.internal.v1.DetachPacksResponse\"\x0c\xaa\xaa\xd2\x1b\x07\x08\x0b\x12\x01\x05\x18\x01\x12m\n\nClaimPacks\x12\'.mailraft.internal.v1.ClaimPacksRequest\x1a(.mailraft.internal.v1.ClaimPacksResponse\"\x0c\xaa\xaa\xd2\x1b\x07\x08\x0b\x12\x01\x05\x18\x01\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -47,42 +48,42 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_PACKSERVICE'].methods_by_name['DetachPacks']._serialized_options = b'\252\252\322\033\007\010\013\022\001\005\030\001'
   _globals['_PACKSERVICE'].methods_by_name['ClaimPacks']._loaded_options = None
   _globals['_PACKSERVICE'].methods_by_name['ClaimPacks']._serialized_options = b'\252\252\322\033\007\010\013\022\001\005\030\001'
-  _globals['_CHECKPACKSREQUEST']._serialized_start=127
-  _globals['_CHECKPACKSREQUEST']._serialized_end=175
-  _globals['_CHECKPACKSRESPONSE']._serialized_start=178
-  _globals['_CHECKPACKSRESPONSE']._serialized_end=308
-  _globals['_LOSTPACK']._serialized_start=310
-  _globals['_LOSTPACK']._serialized_end=389
-  _globals['_PACKTOTALS']._serialized_start=391
-  _globals['_PACKTOTALS']._serialized_end=438
-  _globals['_SALVAGEPACKSREQUEST']._serialized_start=440
-  _globals['_SALVAGEPACKSREQUEST']._serialized_end=476
-  _globals['_SALVAGEPACKSRESPONSE']._serialized_start=478
-  _globals['_SALVAGEPACKSRESPONSE']._serialized_end=516
-  _globals['_RESTOREBODIESREQUEST']._serialized_start=518
-  _globals['_RESTOREBODIESREQUEST']._serialized_end=603
-  _globals['_BODYCOPY']._serialized_start=605
-  _globals['_BODYCOPY']._serialized_end=663
-  _globals['_RESTOREBODIESRESPONSE']._serialized_start=665
-  _globals['_RESTOREBODIESRESPONSE']._serialized_end=742
-  _globals['_MOVEMESSAGESREQUEST']._serialized_start=744
-  _globals['_MOVEMESSAGESREQUEST']._serialized_end=837
-  _globals['_ACCOUNTMESSAGES']._serialized_start=839
-  _globals['_ACCOUNTMESSAGES']._serialized_end=894
-  _globals['_MOVEMESSAGESRESPONSE']._serialized_start=896
-  _globals['_MOVEMESSAGESRESPONSE']._serialized_end=934
-  _globals['_DROPUNKNOWNPACKSREQUEST']._serialized_start=936
-  _globals['_DROPUNKNOWNPACKSREQUEST']._serialized_end=999
-  _globals['_DROPUNKNOWNPACKSRESPONSE']._serialized_start=1001
-  _globals['_DROPUNKNOWNPACKSRESPONSE']._serialized_end=1042
-  _globals['_DETACHPACKSREQUEST']._serialized_start=1044
-  _globals['_DETACHPACKSREQUEST']._serialized_end=1102
-  _globals['_DETACHPACKSRESPONSE']._serialized_start=1104
-  _globals['_DETACHPACKSRESPONSE']._serialized_end=1125
-  _globals['_CLAIMPACKSREQUEST']._serialized_start=1127
-  _globals['_CLAIMPACKSREQUEST']._serialized_end=1184
-  _globals['_CLAIMPACKSRESPONSE']._serialized_start=1186
-  _globals['_CLAIMPACKSRESPONSE']._serialized_end=1228
-  _globals['_PACKSERVICE']._serialized_start=1231
-  _globals['_PACKSERVICE']._serialized_end=2062
+  _globals['_CHECKPACKSREQUEST']._serialized_start=169
+  _globals['_CHECKPACKSREQUEST']._serialized_end=240
+  _globals['_CHECKPACKSRESPONSE']._serialized_start=243
+  _globals['_CHECKPACKSRESPONSE']._serialized_end=431
+  _globals['_LOSTPACK']._serialized_start=433
+  _globals['_LOSTPACK']._serialized_end=512
+  _globals['_PACKTOTALS']._serialized_start=514
+  _globals['_PACKTOTALS']._serialized_end=561
+  _globals['_SALVAGEPACKSREQUEST']._serialized_start=563
+  _globals['_SALVAGEPACKSREQUEST']._serialized_end=599
+  _globals['_SALVAGEPACKSRESPONSE']._serialized_start=601
+  _globals['_SALVAGEPACKSRESPONSE']._serialized_end=639
+  _globals['_RESTOREBODIESREQUEST']._serialized_start=641
+  _globals['_RESTOREBODIESREQUEST']._serialized_end=726
+  _globals['_BODYCOPY']._serialized_start=728
+  _globals['_BODYCOPY']._serialized_end=786
+  _globals['_RESTOREBODIESRESPONSE']._serialized_start=788
+  _globals['_RESTOREBODIESRESPONSE']._serialized_end=865
+  _globals['_MOVEMESSAGESREQUEST']._serialized_start=867
+  _globals['_MOVEMESSAGESREQUEST']._serialized_end=960
+  _globals['_ACCOUNTMESSAGES']._serialized_start=962
+  _globals['_ACCOUNTMESSAGES']._serialized_end=1017
+  _globals['_MOVEMESSAGESRESPONSE']._serialized_start=1019
+  _globals['_MOVEMESSAGESRESPONSE']._serialized_end=1057
+  _globals['_DROPUNKNOWNPACKSREQUEST']._serialized_start=1059
+  _globals['_DROPUNKNOWNPACKSREQUEST']._serialized_end=1122
+  _globals['_DROPUNKNOWNPACKSRESPONSE']._serialized_start=1124
+  _globals['_DROPUNKNOWNPACKSRESPONSE']._serialized_end=1165
+  _globals['_DETACHPACKSREQUEST']._serialized_start=1167
+  _globals['_DETACHPACKSREQUEST']._serialized_end=1225
+  _globals['_DETACHPACKSRESPONSE']._serialized_start=1227
+  _globals['_DETACHPACKSRESPONSE']._serialized_end=1248
+  _globals['_CLAIMPACKSREQUEST']._serialized_start=1250
+  _globals['_CLAIMPACKSREQUEST']._serialized_end=1307
+  _globals['_CLAIMPACKSRESPONSE']._serialized_start=1309
+  _globals['_CLAIMPACKSRESPONSE']._serialized_end=1351
+  _globals['_PACKSERVICE']._serialized_start=1354
+  _globals['_PACKSERVICE']._serialized_end=2185
 # @@protoc_insertion_point(module_scope)

@@ -7,6 +7,7 @@ from collections import abc as _abc
 from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
 from google.protobuf.internal import containers as _containers
+from mailraft.internal.v1 import audit_service_pb2 as _audit_service_pb2
 from mailraft.internal.v1 import record_pb2 as _record_pb2
 import builtins as _builtins
 import sys
@@ -25,18 +26,22 @@ class CheckPacksRequest(_message.Message):
 
     GROUP_FIELD_NUMBER: _builtins.int
     READ_FIELD_NUMBER: _builtins.int
+    LIST_MESSAGES_FIELD_NUMBER: _builtins.int
     group: _builtins.int
     read: _builtins.bool
     """Whether every cold body is read and verified."""
+    list_messages: _builtins.bool
+    """Whether the messages of the lost packs are listed. Nodes before 1.1.0 ignore this field."""
     def __init__(
         self,
         *,
         group: _builtins.int = ...,
         read: _builtins.bool = ...,
+        list_messages: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["group", b"group", "read", b"read"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["group", b"group", "list_messages", b"list_messages", "read", b"read"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -44,27 +49,33 @@ Global___CheckPacksRequest: _TypeAlias = CheckPacksRequest  # noqa: Y015
 
 @_typing.final
 class CheckPacksResponse(_message.Message):
-    """The stream has one response for each lost pack, and then one with the totals."""
+    """The stream has one response for each lost pack, then those that list at most 1,000 of their
+    messages, and then one with the totals.
+    """
 
     DESCRIPTOR: _descriptor.Descriptor
 
     LOST_FIELD_NUMBER: _builtins.int
     TOTALS_FIELD_NUMBER: _builtins.int
+    REFERENCE_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def lost(self) -> Global___LostPack: ...
     @_builtins.property
     def totals(self) -> Global___PackTotals: ...
+    @_builtins.property
+    def reference(self) -> _audit_service_pb2.LostReference: ...
     def __init__(
         self,
         *,
         lost: Global___LostPack | None = ...,
         totals: Global___PackTotals | None = ...,
+        reference: _audit_service_pb2.LostReference | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["lost", b"lost", "result", b"result", "totals", b"totals"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["lost", b"lost", "reference", b"reference", "result", b"result", "totals", b"totals"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["lost", b"lost", "result", b"result", "totals", b"totals"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["lost", b"lost", "reference", b"reference", "result", b"result", "totals", b"totals"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_result: _TypeAlias = _typing.Literal["lost", "totals"]  # noqa: Y015
+    _WhichOneofReturnType_result: _TypeAlias = _typing.Literal["lost", "totals", "reference"]  # noqa: Y015
     _WhichOneofArgType_result: _TypeAlias = _typing.Literal["result", b"result"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_result) -> _WhichOneofReturnType_result | None: ...
 

@@ -48,6 +48,21 @@ def test_each_problem_names_its_shards() -> None:
     }
 
 
+def test_an_incomplete_backup_hides_no_failed_one() -> None:
+    """The omission has an alarm and a metric of its own, and counts as failing too."""
+    shards = [{"group": 1}, {"group": 2, "omitted_bodies": 3}]
+    status = BackupStatus(shards=shards, omission="no pack", backup_problem="no pack")
+    assert list_alarms(status) == {"backup-incomplete": [2]}
+    metrics = {
+        each.name: [sample.value for sample in each.samples]
+        for each in BackupStatusCollector(lambda: status).collect()
+    }
+    assert metrics["mailraft_backup_omitted_bodies"] == [0, 3]
+    assert metrics["mailraft_backup_failing"] == [1, 1]
+    status.backup_problem = "no leader"
+    assert list_alarms(status) == {"backup-incomplete": [2], "backup-failed": [1, 2]}
+
+
 def test_the_newest_report_of_a_reachable_node_counts() -> None:
     """A cluster without a backup service has no alarm, whether or not it once had one."""
     old = BackupStatus(shards=HEALTHY, age_ms=HOUR_MS)

@@ -3,12 +3,17 @@
 from __future__ import annotations
 
 import asyncio
+import json
+import re
 from collections.abc import AsyncIterator
 from functools import partial
 from pathlib import Path
+from unittest.mock import AsyncMock
 
 import pytest
+from typer.testing import Result
 
+from cli_runner import run_line
 from cold_cluster import SHARD, ColdCluster, run_cold_cluster
 from cold_mail import fetch_messages, make_messages, store_cold_messages, store_messages
 from mailraft.accounts.copy.messages import APPEND_MESSAGES_MAX
@@ -28,8 +33,11 @@ from mailraft.cluster.backup.restoring.restore import (
 )
 from mailraft.cluster.backup.stream import BackupSchedule, LogArchiver
 from mailraft.cluster.backup.verify import verify
+from mailraft.cluster.cli.session import CommandSession
+from mailraft.internal.v1 import backup_service_pb2 as pb
 from mailraft.node.admin import backup_source
-from mailraft.objects.s3 import BucketUnavailableError
+from mailraft.objects.s3 import BucketDeniedError, BucketUnavailableError
+from mailraft.v1 import admin_pb2
 from mailraft.wire import errors
 from mailraft.wire.credentials import Insecure
 
@@ -137,20 +145,129 @@ async def test_replay_keeps_the_bodies_that_are_moved_and_recalled(
 async def test_a_backup_never_omits_a_cold_body_silently(
     cluster: ColdCluster, nodes: BackupNodeClient, store: DirectoryStore
 ) -> None:
-    """An outage and a lost pack fail with their cause. Only the latter can be skipped."""
+    """An outage and a lost pack fail with their cause, unless the caller accepts omissions."""
     await store_cold_messages(cluster, OLD)
     cluster.before_request = fail_request
     with pytest.raises(errors.UnavailableError, match="the bucket is down"):
-        await create(nodes, store, skip_lost=True)
+        await create(nodes, store)
     cluster.before_request = lambda _: None
     lost = cluster.list_packs()[0]
     del cluster.objects[lost.name]
     with pytest.raises(errors.DataLossError, match=f"{lost.name} is missing"):
         await create(nodes, store)
     assert not list_backups(store)
-    await create(nodes, store, skip_lost=True)
-    [problem] = verify(store, cluster.map.cluster_id).problems
+    manifest = await create(nodes, store, allow_incomplete=True)
+    result = verify(store, cluster.map.cluster_id)
+    [problem] = result.problems
     assert f"{lost.live_bodies} bodies cannot be restored" in problem
+    messages = result.unreadable[manifest.id]
+    assert len(messages) == lost.live_bodies
+    assert {(each.account, *each.mailboxes) for each in messages} == {("alice", "INBOX")}
+
+
+@pytest.mark.parametrize("fault", ["missing", "damaged", "denied", "failing"])
+async def test_one_unreadable_pack_costs_no_other(
+    cluster: ColdCluster, nodes: BackupNodeClient, store: DirectoryStore, fault: str
+) -> None:
+    """The backup records the cause, and the next one downloads only that pack."""
+    await store_cold_messages(cluster, OLD)
+    await store_messages(cluster.mail, RECENT)
+    pack = max(cluster.list_packs(), key=lambda each: each.live_bodies)
+    original = cluster.objects[pack.name]
+
+    def fail_pack(request: str) -> None:
+        if pack.name in request:
+            raise (BucketDeniedError if fault == "denied" else BucketUnavailableError)("no")
+
+    if fault == "missing":
+        del cluster.objects[pack.name]
+    elif fault == "damaged":
+        cluster.objects[pack.name] = bytes(len(original))
+    else:
+        cluster.before_request = fail_pack
+    manifest = await create(nodes, store, allow_incomplete=True)
+    assert list_backups(store) == [manifest]
+    assert manifest.omitted_bodies == pack.live_bodies
+    assert pack.name in manifest.describe_omission()
+    assert manifest.shards[0].is_omission_temporary == (fault in ("denied", "failing"))
+    cluster.objects[pack.name] = original
+    cluster.before_request = lambda _: None
+    cluster.requests.clear()
+    assert not (await create(nodes, store, allow_incomplete=True)).omitted_bodies
+    assert cluster.requests == [f"get_range {pack.name}"]
+    assert read_backup(store, cluster) == sorted(OLD + RECENT)
+
+
+async def test_an_outage_is_not_waited_for_once_for_each_pack(
+    cluster: ColdCluster,
+    nodes: BackupNodeClient,
+    store: DirectoryStore,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """One read fails with all its retries. The local mail is backed up and can be restored."""
+    monkeypatch.setattr(backup_source, "BATCH_BODIES", 40)
+    await store_cold_messages(cluster, OLD)
+    await cluster.drop_local_copies()
+    await store_messages(cluster.mail, RECENT)
+    cluster.before_request = fail_request
+    cluster.requests.clear()
+    for _ in range(2):
+        manifest = await create(nodes, store, allow_incomplete=True)
+        assert (manifest.omitted_bodies, manifest.shards[0].is_omission_temporary) == (100, True)
+    assert len([each for each in cluster.requests if each.startswith("get_range")]) == 1
+    target = RestoreTarget(cluster.mail, nodes)
+    result = await restore_account(store, cluster.map.cluster_id, target, "alice", into="copy")
+    assert (result.appended, len(result.damaged)) == (len(RECENT), len(OLD))
+    cluster.before_request = lambda _: None
+    await create(nodes, store, allow_incomplete=True)
+    assert read_backup(store, cluster) == sorted(OLD + RECENT)
+
+
+async def test_no_command_takes_an_incomplete_backup_for_a_complete_one(
+    cluster: ColdCluster, store: DirectoryStore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Only --skip-lost-bodies accepts a lost body, and it does not accept an outage."""
+    operator = AsyncMock()
+    operator.map.return_value = cluster.map
+    operator.settings.return_value = admin_pb2.Settings()
+    monkeypatch.setattr(CommandSession, "operator", operator)
+
+    async def run(command: str, status: int) -> Result:
+        line = f"{command} --store {tmp_path / 'store'}"
+        if not command.startswith(("backup list", "backup verify")):
+            line += f" --server {cluster.address} --insecure"
+        result = await asyncio.to_thread(run_line, line)
+        assert result.exit_code == status, result.output
+        return result
+
+    def has_recorded_backup() -> bool:
+        return any(tmp_path.rglob("last-backup"))
+
+    await store_cold_messages(cluster, OLD[:2])
+    await store_messages(cluster.mail, RECENT)
+    objects = dict(cluster.objects)
+    cluster.before_request = fail_request
+    assert "the bucket is down" in (await run("backup create --skip-lost-bodies", 3)).stderr
+    cluster.before_request = lambda _: None
+    cluster.objects.clear()
+    assert " omitted=2 " in (await run("backup create --skip-lost-bodies", 0)).stdout
+    created = await run("backup create -o json", 1)
+    assert "BACKUP_INCOMPLETE" in created.stderr
+    assert json.loads(created.stdout)["complete"] is False
+    assert not has_recorded_backup()
+    assert len(json.loads((await run("backup list -o json", 1)).stdout)["incomplete"]) == 1
+    for command in ("backup verify", "restore account alice --into bob", "restore packs"):
+        assert re.search(r"message M2,? in '?INBOX", (await run(command, 1)).stderr), command
+    assert len((await cluster.mail.list_messages("bob")).messages) == len(RECENT)
+    assert (await run("restore packs -o json", 1)).stdout.count('"INBOX"') == 2
+
+    cluster.objects.update(objects)
+    assert json.loads((await run("backup create -o json", 0)).stdout)["complete"] is True
+    assert has_recorded_backup()
+    for command in ("backup list", "backup verify"):
+        assert (await run(command, 0)).stderr.count("warning: the backup b-") == 3
+    first = list_backups(store)[0].id
+    assert (await run(f"backup verify {first}", 1)).stdout.startswith("INCOMPLETE ")
 
 
 async def test_a_restore_in_place_repairs_cold_bodies(
@@ -169,15 +286,23 @@ async def test_a_restore_in_place_repairs_cold_bodies(
 
 
 async def test_a_pack_that_dies_during_a_backup_is_not_lost(cluster: ColdCluster) -> None:
-    """The backup must start again, even if it may skip lost bodies."""
+    """The backup must read it again, even if it may skip lost bodies."""
     await store_cold_messages(cluster, OLD[:5])
-    source = backup_source.BackupSource(
-        cluster.store(), SHARD, 0, cluster.node.cold_access, asyncio.to_thread, skip_lost=True
+    skipping, omitting = (
+        backup_source.BackupSource(
+            cluster.store(), request, cluster.node.cold_access, asyncio.to_thread
+        )
+        for request in (
+            pb.ReadShardRequest(group=SHARD, skip_lost_bodies=True),
+            pb.ReadShardRequest(group=SHARD, omit_unreadable_bodies=True),
+        )
     )
     await cluster.recall_all()
     cluster.objects.clear()
     with pytest.raises(errors.UnavailableError, match="deleted during the backup"):
-        _ = [each async for each in source.iter_packs()]
+        _ = [each async for each in skipping.iter_packs()]
+    _ = [each async for each in omitting.iter_packs()]
+    assert omitting.omission.is_temporary
 
 
 async def test_the_log_is_archived_while_base_backups_fail(

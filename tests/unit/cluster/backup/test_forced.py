@@ -8,19 +8,25 @@ from __future__ import annotations
 
 import random
 from collections.abc import Iterator
+from copy import deepcopy
+from functools import partial
 from pathlib import Path
 
 import pytest
 
 from backed_up_shard import CLUSTER, GROUP, START_MS, BackedUpShard, ShardNodes
+from mailraft.cluster.backup.create import create
+from mailraft.cluster.backup.format.forced_marks import describe_abandoned
 from mailraft.cluster.backup.format.manifest import BackupManifest, list_backups
 from mailraft.cluster.backup.format.store import DirectoryStore
 from mailraft.cluster.backup.prune import prune
 from mailraft.cluster.backup.restoring.account import read_account
 from mailraft.cluster.backup.restoring.base_backups import NotArchivedError
 from mailraft.cluster.backup.restoring.replay import reconstruct_shard
+from mailraft.cluster.backup.schedule import BackupSchedule
 from mailraft.cluster.backup.stream import BEGIN, FORCED, LogArchiver
 from mailraft.cluster.backup.verify import verify
+from mailraft.node.consensus.forcing import FORCED_VERSION
 from mailraft.wire import errors
 
 OLD, NEW = list(range(1, 9)), [1, 2, 3, 4, 5, *range(101, 109)]
@@ -154,7 +160,7 @@ async def test_a_stream_keeps_both_histories(
 async def test_a_forced_shard_is_reported_until_a_backup_succeeds(
     scenario: RecoveryScenario,
 ) -> None:
-    """The progress report names the shard, although its log can be read."""
+    """The progress report, the verification and a restore say that new mail has no backup."""
 
     async def fail_backup() -> BackupManifest:
         raise errors.UnavailableError("the shard has no quorum")
@@ -168,10 +174,62 @@ async def test_a_forced_shard_is_reported_until_a_backup_succeeds(
     scenario.force()
     await stream.step()
     assert list(reports[-1].failed) == [GROUP]
-    stream.take_backup = scenario.take_backup
+    result = verify(scenario.store, CLUSTER)
+    assert (result.status, result.incomplete) == ("INCOMPLETE", [describe_abandoned(GROUP)])
+    for options, notes in (({}, result.incomplete), ({"before_history": 1}, [])):
+        with reconstruct_shard(scenario.store, CLUSTER, GROUP, None, **options) as restored:
+            assert restored.notes == notes
+    stream.take_backup = partial(create, scenario.nodes, scenario.store)
     await stream.step()
     await stream.step()
     assert reports[-1].failed == {}
+    assert not list(scenario.store.list(f"clusters/{CLUSTER}/forced/"))
+    result = verify(scenario.store, CLUSTER)
+    assert result.status == "OK"
+    [warning] = result.warnings
+    assert warning.startswith("the archive of s1 has a gap from ")
+    with reconstruct_shard(scenario.store, CLUSTER, GROUP, None, backup="b-1") as restored:
+        [note] = restored.notes
+    assert note.startswith("the restore of shard 1 ends early: ")
+
+
+async def test_a_failed_backup_marks_a_forced_recovery(
+    scenario: RecoveryScenario, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Without the service, the cluster map is the only evidence of the recovery."""
+
+    def fail_read(*_: object) -> None:
+        raise errors.UnavailableError("the shard has no quorum")
+
+    monkeypatch.setattr("mailraft.cluster.backup.create.RETRY_DELAY_S", 0)
+    scenario.old.create("alice")
+    await scenario.take_backup()
+    scenario.nodes.read_shard = fail_read
+    scenario.nodes.map = deepcopy(scenario.nodes.map)
+    shard = scenario.nodes.map.shards.add(id=GROUP)
+    for version, status in ((2, "OK"), (FORCED_VERSION, "INCOMPLETE")):
+        shard.configuration_version = version
+        with pytest.raises(errors.UnavailableError):
+            await create(scenario.nodes, scenario.store)
+        assert verify(scenario.store, CLUSTER).status == status
+
+
+async def test_a_lost_body_does_not_stop_the_archive_after_a_recovery(
+    scenario: RecoveryScenario, tmp_path: Path
+) -> None:
+    """New mail is archived, and the abandoned history supplies the body, also after a prune."""
+    scenario.old.create("alice")
+    scenario.deliver(*OLD)
+    stream = await scenario.stream()
+    stream.take_backup = partial(create, scenario.nodes, scenario.store, allow_incomplete=True)
+    stream.schedule = BackupSchedule(keep=1)
+    scenario.force()
+    scenario.new.lose_body(scenario.old.entries[2].index)
+    await stream.step()
+    scenario.deliver(*NEW[5:])
+    await stream.step()
+    assert [each.omitted_bodies for each in list_backups(scenario.store)] == [0, 1]
+    assert restore_subjects(scenario.store, tmp_path) == NEW
 
 
 def test_backups_with_equal_times_are_ordered_by_log_position(

@@ -11,9 +11,11 @@ import pytest
 
 from damage_sweep import BackedUpSite, append, read_mail, run_target
 from mailraft.accounts.renaming.account import rename_account
+from mailraft.cluster.backup.create import create
 from mailraft.cluster.backup.format.archive import list_segment_names
 from mailraft.cluster.backup.format.catalog import read_catalog
 from mailraft.cluster.backup.format.envelope import DamagedBackupError
+from mailraft.cluster.backup.format.forced_marks import describe_abandoned, write_forced_marks
 from mailraft.cluster.backup.format.manifest import format_head_name
 from mailraft.cluster.backup.format.store import DirectoryStore
 from mailraft.cluster.backup.prune import prune
@@ -22,6 +24,7 @@ from mailraft.cluster.backup.restoring.restore import (
     UNFINISHED_ATTRIBUTE,
     restore_cluster,
 )
+from mailraft.cluster.backup.restoring.shard_state import OMITTED
 from mailraft.cluster.errors import ClusterError
 from mailraft.common import private_files
 from mailraft.internal.v1 import backup_service_pb2 as pb
@@ -116,6 +119,44 @@ async def test_a_lost_chunk_matters_only_for_missing_messages(site):
     assert await read_mail(site.client) == {"alice": [b"second"]}
     [problem] = (await site.restore("alice", accept_partial=True)).damaged
     assert chunk.name in problem
+
+
+@pytest.mark.parametrize("kind", ["into", "mailbox", "dry run", "cluster", "before recovery"])
+async def test_every_restore_names_an_omitted_message(site, tmp_path, kind):
+    """It restores the other mail without being asked, because no repair of the store can help."""
+    client = site.client
+    outer = await client.create_mailbox("alice", "Projects")
+    inner = await client.create_mailbox("alice", "2026", parent_id=outer.id)
+    for subject in (b"kept", b"gone"):
+        await client.append("alice", [b"Subject: %s\r\n\r\n" % subject], inner.id)
+    engine = site.node._store
+    *_, (key, _) = engine.view(1).scan(keys.blob(0, 0), keys.blob(keys.INDEX_END, 0))
+    engine.replace_body(1, *keys.parse_blob(key), b"damaged")
+    await create(site.target.nodes, site.store, allow_incomplete=True)
+    await client.delete_account("alice", force=True)
+    if kind == "cluster":
+        async with run_target(tmp_path / "new") as (new, _):
+            result = await restore_cluster(site.store, site.cluster_id, new)
+    elif kind == "before recovery":
+        site.target.map.shards[0].configuration_version = FORCED_VERSION
+        result = await site.restore("alice", before_recovery=True)
+    else:
+        options = {"into": {"into": "bob"}, "mailbox": {"mailbox": "Projects"}}
+        result = await site.restore("alice", dry_run=kind == "dry run", **options.get(kind, {}))
+    assert result.appended == (1 if kind == "mailbox" else 2)
+    name = "bob" if kind == "into" else "alice"
+    assert result.damaged == [f"{name}, message M3 in 'Projects/2026' (subject 'gone'): {OMITTED}"]
+
+
+async def test_a_restore_warns_of_a_recovery_that_only_the_cluster_knows(site):
+    """No backup has been attempted since, so the store has no mark."""
+    backup = await site.back_up()
+    assert (await site.restore("alice")).notes == []
+    site.target.map.shards[0].configuration_version = FORCED_VERSION
+    assert (await site.restore("alice")).notes == [describe_abandoned(1)]
+    assert (await site.restore("alice", backup=backup.id)).notes == []
+    write_forced_marks(site.store, site.cluster_id, {1: 1})
+    assert (await site.restore("alice")).notes == [describe_abandoned(1)]
 
 
 @pytest.mark.parametrize("kind", ["state", "body_chunks"])

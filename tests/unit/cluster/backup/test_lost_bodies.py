@@ -3,23 +3,34 @@
 from __future__ import annotations
 
 import json
+import random
 from collections.abc import AsyncIterator
 from contextlib import closing
+from functools import partial
+from itertools import pairwise
 from pathlib import Path
 
 import pytest
 
-from backed_up_shard import CLUSTER, GROUP, BackedUpShard, ShardNodes
-from mailraft.cluster.backup import body_restorer, stream
+from backed_up_shard import CLUSTER, GROUP, START_MS, BackedUpShard, ShardNodes
+from mailraft.cluster.backup import body_restorer, completion, stream
+from mailraft.cluster.backup import create as creating
 from mailraft.cluster.backup.body_restorer import LostBodyRestorer
 from mailraft.cluster.backup.body_search import BodySearch
 from mailraft.cluster.backup.create import create
+from mailraft.cluster.backup.format import chunks
 from mailraft.cluster.backup.format.envelope import BackupFileKind, unseal
-from mailraft.cluster.backup.format.manifest import BackupManifest, list_backups
+from mailraft.cluster.backup.format.manifest import BackupChunk, BackupManifest, list_backups
 from mailraft.cluster.backup.prune import prune
+from mailraft.cluster.backup.restoring.account import read_account
+from mailraft.cluster.backup.restoring.replay import reconstruct_shard
+from mailraft.cluster.backup.restoring.snapshot_source import list_unreadable
 from mailraft.cluster.backup.schedule import BackupSchedule, ScheduledPrune
 from mailraft.cluster.backup.stores.bucket import BucketStore
 from mailraft.cluster.backup.verify import verify
+from mailraft.internal.v1 import command_pb2
+from mailraft.node.engine import keys
+from mailraft.node.engine.errors import FileDamagedError
 from mailraft.wire import bodies, errors
 from memory_bucket import MemoryBucket
 
@@ -33,12 +44,16 @@ class LossySite:
         self.nodes = ShardNodes(shard)
         self.restorer = LostBodyRestorer(self.nodes, self.store)
         self.reasons: list[str] = []
-        self.service = stream.LogArchiver(
+        self.service = self.create_service()
+
+    def create_service(self, **options: object) -> stream.LogArchiver:
+        return stream.LogArchiver(
             self.nodes,
             self.store,
             self.back_up,
             on_backup=lambda _, reason: self.reasons.append(reason),
             segment_s=0,
+            **options,
         )
 
     def deliver(self) -> int:
@@ -51,8 +66,34 @@ class LossySite:
 
     async def back_up(self, *, full: bool = False) -> BackupManifest:
         """Take a backup as the service does."""
-        check = self.restorer.is_unrecoverable
-        return await create(self.nodes, self.store, full=full, is_unrecoverable=check)
+        return await create(
+            self.nodes,
+            self.store,
+            full=full,
+            allow_incomplete=True,
+            restore_lost=self.restorer.step,
+        )
+
+    async def back_up_without(self, *indexes: int) -> BackupManifest:
+        """Take a full backup while some bodies are unreadable."""
+        stored = {each: self.shard.engine.body(GROUP, each, 0) for each in indexes}
+        for index in indexes:
+            self.shard.lose_body(index)
+        manifest = await create(self.nodes, self.store, full=True, allow_incomplete=True)
+        for index in indexes:
+            self.shard.engine.replace_body(GROUP, index, 0, stored[index])
+        return manifest
+
+    def read_subjects(self, **options: object) -> list[int]:
+        """Return the index in the subject of each message that a restore can read."""
+        find_unreadable = partial(list_unreadable, account_ids=["alice"])
+        with reconstruct_shard(
+            self.store, CLUSTER, GROUP, None, find_unreadable=find_unreadable, **options
+        ) as shard:
+            assert not shard.unreadable
+            self.notes = shard.notes
+            account = read_account(shard, "alice")
+            return [int(account.read_raw(each).split()[1]) + 1 for each in account.messages]
 
 
 @pytest.fixture
@@ -143,21 +184,54 @@ async def test_the_service_continues_after_a_body_that_was_never_archived(site: 
 
 
 async def test_a_corrupt_body_is_not_backed_up(site: LossySite) -> None:
-    """A body that fails its checksum fails the backup, because no node has confirmed its loss."""
+    """A body that fails its checksum is omitted like a missing one."""
     index = site.deliver()
     stored = site.shard.engine.body(GROUP, index, 0)
     site.shard.engine.replace_body(GROUP, index, 0, stored[:-1] + bytes([stored[-1] ^ 1]))
     with pytest.raises(errors.DataLossError, match="lacks 1 bodies"):
-        await site.back_up()
+        await create(site.nodes, site.store)
+    assert (await site.back_up()).shards[0].omitted == ((index, 0),)
+
+
+def damage_blob(directory: Path, content: bytes) -> None:
+    """Overwrite some content in the only blob file of an engine."""
+    [path] = directory.glob("db/*.blob")
+    with path.open("r+b") as file:
+        file.seek(path.read_bytes().index(content))
+        file.write(b"damage")
+
+
+async def test_a_scan_continues_after_a_damaged_blob(site: LossySite, tmp_path: Path) -> None:
+    """The engine's iterator fails at that body, and the bodies on both sides are backed up."""
+    raws = [b"Subject: %d\r\n\r\n" % n + random.Random(n).randbytes(5_000) for n in range(3)]
+    for raw in raws:
+        site.shard.deliver("alice", raw)
+    site.shard.engine.flush_memtables()
+    damage_blob(tmp_path, raws[1][1_000:1_100])
+    with pytest.raises(FileDamagedError):
+        await create(site.nodes, site.store)
+    for _ in range(2):
+        [shard] = (await create(site.nodes, site.store, allow_incomplete=True)).shards
+        assert shard.omitted == ((site.shard.index - 1, 0),)
+        assert shard.omission_cause.startswith("a body cannot be read: ")
+        assert not shard.is_omission_temporary
+        assert sum(each.rows for each in shard.body_chunks) == 2
 
 
 async def test_earlier_releases_can_read_a_manifest_with_omissions(site: LossySite) -> None:
-    """The omitted bodies are stored where earlier releases ignore unknown fields."""
+    """The omitted bodies are stored where earlier releases ignore unknown fields.
+
+    Those releases find a missing chunk instead, so they cannot take the backup for a complete one.
+    """
     site.shard.lose_body(site.deliver())
     manifest = await site.back_up()
     assert list_backups(site.store)[-1] == manifest
     fields = json.loads(unseal(BackupFileKind.MANIFEST, manifest.name, manifest.encode()))
-    assert "omitted" not in fields["shards"][0]
+    [shard] = fields["shards"]
+    assert not [name for name in shard if name.startswith(("omi", "is_"))]
+    [chunk] = [BackupChunk(**each) for each in shard["body_chunks"]]
+    assert not site.store.has(chunk.name)
+    assert chunk.first_index == chunk.last_index < manifest.shards[0].omitted[0][0]
 
 
 @pytest.mark.parametrize("source", ["backup", "log"])
@@ -172,7 +246,7 @@ async def test_a_prune_keeps_the_last_copy_of_a_body(site: LossySite, source: st
         site.deliver()
         await site.service.step()
     site.shard.lose_body(index)
-    await create(site.nodes, site.store, full=True, skip_lost=True)
+    await create(site.nodes, site.store, full=True, allow_incomplete=True)
     site.deliver()
     newest = await create(site.nodes, site.store)
     assert prune(site.store, CLUSTER, 1).last_copies == (holder.id,)
@@ -182,6 +256,177 @@ async def test_a_prune_keeps_the_last_copy_of_a_body(site: LossySite, source: st
     assert holder.id in pruning.problem
     await site.restorer.step()
     assert site.has_body(index)
-    complete = await site.back_up(full=True)
+    complete = await site.back_up()
     await pruning.run(BackupSchedule(keep=1))
     assert (list_backups(site.store), pruning.problem) == ([complete], "")
+
+
+async def test_a_prune_keeps_the_last_copy_for_every_kept_backup(site: LossySite) -> None:
+    """The newest backup no longer needs the body, but the one before it does."""
+    index = site.deliver()
+    await site.back_up_without()
+    holder = await site.back_up_without()
+    incomplete = await site.back_up_without(index)
+    delete = command_pb2.DeleteAccount(account_id="alice", force=True)
+    site.shard.execute(command_pb2.Command(time_ms=START_MS, delete_account=delete))
+    for days in (30, 60, 90):
+        site.shard.run_maintenance(START_MS + days * 86_400_000)
+    site.shard.lose_body(index)
+    newest = await site.back_up_without()
+    assert not newest.shards[0].bodies
+    assert prune(site.store, CLUSTER, 2).last_copies == (holder.id,)
+    assert list_backups(site.store) == [holder, incomplete, newest]
+    assert site.read_subjects(backup=incomplete.id) == [index]
+
+
+async def test_a_prune_prefers_a_copy_that_stays_anyway(site: LossySite) -> None:
+    """A long-term backup or a later one makes the other holders of a body obsolete."""
+    index = site.deliver()
+    await site.back_up()
+    kept = [await site.back_up_without(index), await site.back_up()]
+    assert prune(site.store, CLUSTER, 2).last_copies == ()
+    assert list_backups(site.store) == kept
+
+
+async def test_a_prune_keeps_a_last_copy_from_before_the_oldest_backup(site: LossySite) -> None:
+    """No backup precedes the segment, so only the body keeps it in the store."""
+    first = list_backups(site.store)[0]
+    indexes = []
+    for _ in range(3):
+        indexes.append(site.deliver())
+        await site.service.step()
+    await site.back_up_without(indexes[1])
+    site.store.delete(first.name)
+    assert prune(site.store, CLUSTER, 1).segments > 0
+    assert site.read_subjects() == indexes
+
+
+@pytest.mark.parametrize("seed", range(6))
+async def test_each_backup_omits_exactly_what_it_could_never_read(
+    site: LossySite, monkeypatch: pytest.MonkeyPatch, seed: int
+) -> None:
+    """Bodies vanish and return at random, within and between the chunks of earlier backups."""
+    rng = random.Random(seed)
+    monkeypatch.setattr(chunks, "CHUNK_BYTES_MAX", rng.choice((100, 200, 10_000)))
+    monkeypatch.setattr(creating, "WANTED_BODIES_MAX", rng.choice((2, 100)))
+    stored = {}
+    saved = set()
+    for _ in range(6):
+        for index in [site.deliver() for _ in range(rng.randrange(6))]:
+            stored[index] = site.shard.engine.body(GROUP, index, 0)
+        for index, body in stored.items():
+            if rng.random() < 0.6:
+                site.shard.lose_body(index)
+            else:
+                site.shard.engine.replace_body(GROUP, index, 0, body)
+                saved.add(index)
+        [shard] = (await create(site.nodes, site.store, allow_incomplete=True)).shards
+        assert shard.omitted == tuple((each, 0) for each in stored if each not in saved)
+        assert all(a.last_index < b.first_index for a, b in pairwise(shard.body_chunks))
+        rows = []
+        for chunk in shard.body_chunks:
+            found = chunks.read_body_rows(site.store, chunk)
+            indexes = [keys.relative_body_position(key)[0] for key, _ in found]
+            assert (indexes[0], indexes[-1]) == (chunk.first_index, chunk.last_index)
+            rows += zip(indexes, (body for _, body in found), strict=True)
+        assert rows == [(each, stored[each]) for each in sorted(saved)]
+
+
+@pytest.mark.parametrize("is_old", [False, True], ids=["current nodes", "nodes of 1.0.0"])
+async def test_replicas_complete_each_other(site: LossySite, tmp_path: Path, is_old: bool) -> None:
+    """Each of two replicas lacks another body, and the third is down."""
+    indexes = [site.deliver() for _ in range(3)]
+    with closing(BackedUpShard(tmp_path / "second")) as second:
+        second.append_and_apply(site.shard.entries)
+        site.shard.lose_body(indexes[1])
+        second.lose_body(indexes[2])
+
+        def read_shard(node: int, request):
+            if node == 2:
+                raise errors.UnavailableError("the node is down")
+            if is_old:
+                for name in ("omit_unreadable_bodies", "wanted_bodies", "bodies_only"):
+                    request.ClearField(name)
+            return ShardNodes(site.shard if node == 1 else second).read_shard(node, request)
+
+        site.nodes.read_shard = read_shard
+        site.nodes.list_replica_nodes = lambda *_, **__: [1, 2, 3]
+        manifest = await create(site.nodes, site.store, allow_incomplete=True)
+    assert manifest.describe_omission() == ""
+    assert site.read_subjects() == indexes
+
+
+async def test_the_service_completes_a_backup(
+    site: LossySite, clock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """It reports the omission, also after a restart, and takes no backup that would not help."""
+    monkeypatch.setattr(completion, "time", clock)
+    monkeypatch.setattr(completion, "SAMPLE_BODIES", 1)
+    indexes = [site.deliver() for _ in range(3)]
+    stored = [site.shard.engine.body(GROUP, each, 0) for each in indexes]
+    for index in indexes:
+        site.shard.lose_body(index)
+    await site.service.step()
+    reports = []
+    service = site.create_service(on_progress=reports.append)
+    await service.begin()
+
+    async def wait_for_probes() -> None:
+        for _ in indexes:
+            clock.advance(completion.PROBE_S_MAX)
+            await service.step()
+
+    await wait_for_probes()
+    assert site.reasons == [stream.BEGIN, stream.UNREADABLE]
+    status = service.build_status()
+    assert "omits 3 bodies of s1, because no replica had an intact copy" in status.omission
+    assert status.backup_problem == status.omission
+    assert (status.shards[0].omitted_bodies, status.shards[0].has_open_gap) == (3, False)
+    assert (reports[-1].omitted_bodies, reports[-1].failed) == ({GROUP: 3}, {})
+    site.shard.engine.replace_body(GROUP, indexes[2], 0, stored[2])
+    await wait_for_probes()
+    assert site.reasons[2:] == [stream.INCOMPLETE]
+    for index, body in zip(indexes, stored, strict=True):
+        site.shard.engine.replace_body(GROUP, index, 0, body)
+    await service.step()
+    assert site.reasons[2:] == [stream.INCOMPLETE]
+    await wait_for_probes()
+    assert site.reasons[2:] == [stream.INCOMPLETE] * 2
+    status = service.build_status()
+    assert (status.omission, status.backup_problem, reports[-1].omitted_bodies) == ("", "", {})
+    assert verify(site.store, CLUSTER).status == "OK"
+
+
+async def test_the_service_reports_the_backup_of_another_process(site: LossySite) -> None:
+    """Its survey of the store finds that backup."""
+    await site.back_up_without(site.deliver())
+    await site.service.verify_step()
+    assert site.service.build_status().shards[0].omitted_bodies == 1
+
+
+@pytest.mark.parametrize("on_demand", [False, True])
+@pytest.mark.parametrize("source", ["older backup", "newer backup", "log"])
+async def test_a_restore_takes_a_body_from_any_file(
+    site: LossySite, source: str, on_demand: bool
+) -> None:
+    """Verification does so too, and fails only while the incomplete backup is the newest."""
+    indexes = [site.deliver() for _ in range(3)]
+    if source == "older backup":
+        await site.back_up()
+    if source == "log":
+        await site.service.step()
+    incomplete = await site.back_up_without(indexes[1])
+    if source == "newer backup":
+        await site.back_up()
+    assert site.read_subjects(backup=incomplete.id, on_demand=on_demand) == indexes
+    assert site.notes == [
+        f"1 bodies that the backup {incomplete.id} lacks were taken from other files of the store"
+    ]
+    result = verify(site.store, CLUSTER)
+    omission = incomplete.describe_omission()
+    if source == "newer backup":
+        assert (result.status, result.warnings[0]) == ("OK", omission)
+        result = verify(site.store, CLUSTER, (incomplete.id,))
+    assert (result.status, result.incomplete) == ("INCOMPLETE", [omission])
+    assert omission not in result.warnings
+    assert not result.unreadable

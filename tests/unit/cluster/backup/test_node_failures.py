@@ -13,6 +13,11 @@ from mailraft.v1 import cluster_pb2
 from mailraft.wire import errors
 from mailraft.wire.credentials import Insecure
 
+MAP = cluster_pb2.ClusterMap(
+    nodes=[{"id": each} for each in (1, 2, 3)],
+    shards=[{"id": 1, "replicas": [{"node_id": each} for each in (1, 2, 3)]}],
+)
+
 
 @pytest.mark.parametrize("hung", [1, 2, 3])
 async def test_a_hung_node_is_passed_over(hung: int, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -29,13 +34,24 @@ async def test_a_hung_node_is_passed_over(hung: int, monkeypatch: pytest.MonkeyP
 
     monkeypatch.setattr(node_client, "READ_STEP_S_MAX", 0.01)
     monkeypatch.setattr(node_client, "READ_BEGIN_S_MAX", 0.01)
-    cluster_map = cluster_pb2.ClusterMap(
-        nodes=[{"id": each} for each in (1, 2, 3)],
-        shards=[{"id": 1, "replicas": [{"node_id": each} for each in (1, 2, 3)]}],
-    )
-    async with node_client.BackupNodeClient(cluster_map, Insecure()) as nodes:
+    async with node_client.BackupNodeClient(MAP, Insecure()) as nodes:
         monkeypatch.setattr(nodes, "_get_stub", get_stub)
         assert (await nodes.read_log(1, 5, 0)).gap
         assert nodes.list_replica_nodes(1, leader_first=False)[-1] == hung
         with pytest.raises(errors.UnavailableError, match="stopped sending"):
             await nodes.read_shard(hung, pb.ReadShardRequest(group=1)).begin()
+
+
+@pytest.mark.parametrize("down", [1, 2, 3])
+async def test_a_node_that_is_down_hides_no_lost_entry(
+    down: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The archiver would otherwise wait for that node, instead of continuing after a backup."""
+
+    async def read_log(node: int, _request: pb.ReadLogRequest) -> None:
+        raise (errors.UnavailableError if node == down else errors.DataLossError)("no")
+
+    async with node_client.BackupNodeClient(MAP, Insecure()) as nodes:
+        monkeypatch.setattr(nodes, "_read_log", read_log)
+        with pytest.raises(errors.DataLossError):
+            await nodes.read_log(1, 5, 0)

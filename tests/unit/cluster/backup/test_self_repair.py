@@ -125,14 +125,12 @@ async def test_a_backup_needs_every_new_body(site: Site, monkeypatch: pytest.Mon
     monkeypatch.setattr("mailraft.cluster.backup.create.RETRY_DELAY_S", 0)
     lost_index = site.shard.index
     site.deliver()
-    snapshot = site.shard.engine.snapshot
-    monkeypatch.setattr(
-        site.shard.engine, "snapshot", lambda group, **_: snapshot(group, bodies_above=lost_index)
-    )
+    site.shard.lose_body(lost_index)
     with pytest.raises(errors.DataLossError, match="lacks 1 bodies"):
         await site.back_up()
     assert not list_backups(site.store)
-    await create(site.nodes, site.store, skip_lost=True)
+    manifest = await create(site.nodes, site.store, allow_incomplete=True)
+    assert manifest.shards[0].omitted == ((lost_index, 0),)
 
 
 async def test_a_backup_of_an_earlier_state_is_refused(site: Site) -> None:

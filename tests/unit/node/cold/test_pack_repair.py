@@ -157,9 +157,14 @@ async def test_lost_packs_are_restored_from_backups_and_the_log(
     cluster.objects.clear()
     repair = partial(repair_packs, PackClient(nodes), SHARD, cluster_id=cluster.map.cluster_id)
     assert (await repair(store, dry_run=True)).remaining == len(before)
-    assert (await repair(None)).remaining == len(before)
+    result = await repair(None)
+    assert result.remaining == sum(len(each.bodies) for each in result.references) == len(before)
+    assert {(each.account_id, *each.mailboxes) for each in result.references} == {
+        ("alice", "INBOX")
+    }
     result = await repair(store)
     assert (result.from_backup, result.remaining, result.notes) == (len(before), 0, [])
+    assert not result.references
     assert not cluster.node.pack_scrub.find_problem(SHARD)
     await cluster.drop_local_copies()
     assert cluster.list_local_bodies() == before
