@@ -24,13 +24,32 @@ class Flushes:
         else:
             self._contents[path.stat().st_ino] = path.read_bytes()
 
+    def has_content(self, path: Path) -> bool:
+        """Return whether the content of a file was flushed, whatever became of its name."""
+        return self._contents.get(path.stat().st_ino) == path.read_bytes()
+
     def is_durable(self, path: Path, *, below: Path) -> bool:
         """Return whether a file and the entries that lead to it from a directory were flushed."""
         steps = [each for each in (path, *path.parents) if below in each.parents]
-        return self._contents.get(path.stat().st_ino) == path.read_bytes() and all(
+        return self.has_content(path) and all(
             self._entries.get(each.parent.stat().st_ino, {}).get(each.name) == each.stat().st_ino
             for each in steps
         )
+
+    def list_unflushed(self, root: Path) -> list[Path]:
+        """Return what a power failure could change below a directory, including removed files."""
+        found = []
+        for path in (root, *root.rglob("*")):
+            if path.is_symlink():
+                continue
+            if path.is_dir():
+                entries = {each.name: each.lstat().st_ino for each in path.iterdir()}
+                flushed = self._entries.get(path.stat().st_ino, {})
+                if flushed != entries:
+                    found += (path / name for name, _ in flushed.items() ^ entries.items())
+            elif self._contents.get(path.stat().st_ino, b"") != path.read_bytes():
+                found.append(path)
+        return found
 
 
 @contextmanager

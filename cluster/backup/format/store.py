@@ -12,7 +12,7 @@ import errno
 import fcntl
 import os
 from collections.abc import Iterator, Sequence
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Protocol
@@ -87,7 +87,7 @@ class BackupStore(Protocol):
         """Yield the name and size in bytes of each file whose name starts with `prefix`, sorted."""
 
     def delete(self, *names: str) -> None:
-        """Delete those of the files that exist, in any order."""
+        """Delete those of the files that exist durably, in any order."""
 
     def lock(self, *, dry_run: bool = False) -> AbstractContextManager[None]:
         """Lock the store against concurrent backups and prunes.
@@ -134,6 +134,7 @@ class DirectoryStore:
         self._root = path
         if create:
             private_files.make_directory(path)
+            self._sync_directories()
         elif not file_status.is_directory(path):
             raise NoStoreError(
                 f"{path} is not a directory", "specify the backup directory with --store"
@@ -178,6 +179,10 @@ class DirectoryStore:
     def delete(self, *names: str) -> None:
         for name in names:
             (self._root / name).unlink(missing_ok=True)
+        # A pruned manifest must not return after a power failure, when its chunks are gone.
+        for directory in {(self._root / name).parent for name in names}:
+            with suppress(FileNotFoundError):
+                private_files.sync_directory(directory)
 
     def confirm_lock(self) -> None:
         pass
@@ -203,6 +208,21 @@ class DirectoryStore:
                     "another backup or prune is using this backup store",
                     "wait until it has finished",
                 ) from None
+            if not dry_run:
+                self._sync_directories()
             yield
         finally:
             os.close(descriptor)
+
+    def _sync_directories(self) -> None:
+        """Make the files durable that a process has renamed into place just before it was killed.
+
+        A backup reuses such a chunk, a prune trusts such a manifest, and the nodes compact their
+        logs through such a segment.
+        """
+        patterns = ("*/", "chunks/*/", "clusters/*/", "clusters/*/*/")
+        below = (path for pattern in patterns for path in self._root.glob(pattern))
+        for directory in (self._root, *below):
+            # This process cannot rely on the files in a directory that it cannot read.
+            with suppress(PermissionError):
+                private_files.sync_directory(directory)
