@@ -7,9 +7,14 @@ import itertools
 import os
 import secrets
 import stat
+from collections.abc import Iterable
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from pathlib import Path
 
 from mailraft.common import file_status
+
+SYNC_THREADS = 16
 
 
 def opener(path: str, flags: int) -> int:
@@ -69,6 +74,24 @@ def sync_directory(directory: Path) -> None:
         os.fsync(descriptor)
     finally:
         os.close(descriptor)
+
+
+def sync_paths(paths: Iterable[Path]) -> None:
+    """Flush files and directories concurrently, so that they share the commits of the journal.
+
+    A path that no longer exists is skipped.
+    """
+
+    def sync(path: Path) -> None:
+        with suppress(FileNotFoundError):
+            descriptor = os.open(path, os.O_RDONLY)
+            try:
+                os.fsync(descriptor)
+            finally:
+                os.close(descriptor)
+
+    with ThreadPoolExecutor(SYNC_THREADS) as pool:
+        list(pool.map(sync, paths))
 
 
 def save_numbered_copy(path: Path) -> Path:

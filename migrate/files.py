@@ -303,15 +303,21 @@ def _shorten_name(name: str, mailbox: tuple[str, ...]) -> str:
     return f"{_PARTIAL_ESCAPE.sub('', start)}_{digest}"
 
 
-def write_file(path: Path, raw: bytes, temporary: Path, time_ms: int | None = None) -> None:
+def write_file(
+    path: Path, raw: bytes, temporary: Path, time_ms: int | None = None, *, syncs: bool = True
+) -> None:
     """Write a file atomically through a temporary file, readable only by its owner.
 
     `time_ms` becomes the modification time, which Dovecot and others use as the received date.
+    The caller must flush the directory, and without `syncs` also the file.
     """
     private_files.make_directory(temporary.parent)
     private_files.make_directory(path.parent)
     with open(temporary, "wb", opener=private_files.opener) as file:
         file.write(raw)
+        if syncs:
+            file.flush()
+            os.fsync(file.fileno())
     if time_ms is not None:
         set_time(temporary, time_ms)
     temporary.replace(path)

@@ -157,6 +157,7 @@ class Exporter:
                 directory, layout, self._report, dry_run=self._target.dry_run
             )
             await documents.run(self._client, account)
+        self._target.sync()
 
     async def _add_uidls(self, uid_validity: int, entries: list[IndexEntry]) -> None:
         """Put the saved POP3 UIDLs into the index entries of the INBOX."""

@@ -71,8 +71,12 @@ class EmlTarget(ExportTarget):
         for entry, raw in messages:
             path = Path(mailbox.file) / self._build_file_name(entry)
             temporary = self.directory / mailbox.file / self._build_temporary_name(entry)
-            mailfiles.write_file(self.directory / path, raw, temporary, entry.internal_time_ms)
+            mailfiles.write_file(
+                self.directory / path, raw, temporary, entry.internal_time_ms, syncs=False
+            )
             entries.append(replace(entry, file=path.as_posix()))
+        # A later run trusts each indexed file that has the right size, whatever its content.
+        private_files.sync_paths(self.directory / each.file for each in entries)
         return entries
 
     def _build_temporary_name(self, entry: IndexEntry) -> str:

@@ -5,9 +5,11 @@ from __future__ import annotations
 import fcntl
 import hashlib
 import os
+import posixpath
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable
 from dataclasses import replace
+from itertools import chain
 from pathlib import Path
 
 from mailraft.common import private_files
@@ -31,6 +33,9 @@ class ExportTarget(ABC):
 
     Index lines are appended as messages are written, so an interrupted export can resume. The index
     is rewritten at the end of a run. Subclasses implement the abstract methods for their format.
+
+    A message is on disk before its index line, and a moved one before its old file is removed. The
+    whole export is on disk after `sync`.
     """
 
     index_name = INDEX_NAME
@@ -154,6 +159,7 @@ class ExportTarget(ABC):
             unsynced = []
         if self.dry_run:
             return
+        self.sync()
         entries = [*self._messages, *unsynced, *self._mailboxes]
         current_paths = {each.file for each in entries} | {
             self._get_mailbox_path(each) for each in entries
@@ -167,11 +173,24 @@ class ExportTarget(ABC):
         } - current_paths:
             self._remove(self.directory / path)
         self._write_metadata(subscribed)
+        # The new index forgets the removed files, so none of them may return.
+        self.sync()
         self._write_index(entries)
+
+    def sync(self) -> None:
+        """Flush every directory in which this run may have added, renamed or removed a file."""
+        if self.dry_run:
+            return
+        entries = chain(self.previous_entries, self._messages, self._mailboxes)
+        names = {posixpath.dirname(each.file) if each.message_id else each.file for each in entries}
+        names.add(self.document_layout.scripts)
+        paths = {path for name in names for path in (Path(name), *Path(name).parents)}
+        private_files.sync_paths(self.directory / each for each in paths)
 
     def _write_index(self, entries: Iterable[IndexEntry]) -> None:
         lines = "".join(each.to_line() for each in entries).encode()
         write_file(self._index, lines, self.directory / ".index.tmp")
+        private_files.sync_directory(self.directory)
 
     def _append_to_index(self, entries: Iterable[IndexEntry]) -> None:
         with open(self._index, "a", encoding="utf-8", opener=private_files.opener) as file:

@@ -566,6 +566,7 @@ def _create_state_file(
                 "INSERT OR REPLACE INTO done (target, key, message_id) VALUES (0, ?, ?)", pairs
             )
     new.replace(path)
+    private_files.sync_directory(path.parent)
 
 
 def _read_legacy_state(path: Path) -> list[dict[str, Any]]:

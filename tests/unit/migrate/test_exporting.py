@@ -15,11 +15,15 @@ import pytest
 from tests.unit.node.services.test_node import ALICE, BOB, FakeNode, start_fake_node
 from typer.testing import CliRunner, Result
 
-from mailraft.client import AsyncClient, MailboxRole, NewMessage
+from damage_sweep import run_target
+from flushes import record_flushes
+from mailraft.accounts.scripts.store import SCRIPTS_PREFIX
+from mailraft.client import AsyncClient, MailboxRole, NewMessage, PutDocument
 from mailraft.cluster.cli import app
 from mailraft.cluster.errors import FileError, SettingsError
 from mailraft.migrate import files as mailfiles
-from mailraft.migrate.exports.exporter import Exporter, ExportReport, open_target
+from mailraft.migrate.exports.exporter import _TARGETS, Exporter, ExportReport, open_target
+from mailraft.migrate.exports.target import ExportTarget
 from mailraft.migrate.files import (
     HIDDEN_INDEX_NAME,
     INDEX_NAME,
@@ -121,6 +125,43 @@ async def test_repeated_export_equals_fresh_export(format_: ExportFormat, tmp_pa
         report = await export(client, tmp_path / "out", format_)
         assert dataclasses.astuple(report) == (4, 0, 4, 0, 0, [], [], 0, 0)
         assert read_tree(tmp_path / "out") == before
+
+
+@pytest.mark.parametrize("format_", list(ExportFormat))
+async def test_an_export_survives_a_power_failure(
+    format_: ExportFormat, tmp_path: Path, tmp_path_factory, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Nothing is indexed, removed or reported before what it depends on has been flushed."""
+    out = tmp_path / "out"
+    append_to_index = ExportTarget._append_to_index
+    remove = _TARGETS[format_]._remove
+
+    def append_flushed(target: ExportTarget, entries: list[IndexEntry]) -> None:
+        assert all(flushes.has_content(out / each.file) for each in entries)
+        append_to_index(target, entries)
+
+    def remove_last(target: ExportTarget, path: Path) -> None:
+        assert all(flushes.is_durable(out / each.file, below=out) for each in target._messages)
+        remove(target, path)
+
+    monkeypatch.setattr(ExportTarget, "_append_to_index", append_flushed)
+    monkeypatch.setattr(_TARGETS[format_], "_remove", remove_last)
+    async with run_target(tmp_path_factory.mktemp("node")) as (cluster, _):
+        client = cluster.client
+        await client.create_account(ALICE)
+        work = (await client.create_mailbox(ALICE, "Work")).id
+        below = (await client.create_mailbox(ALICE, "Below", parent_id=work)).id
+        one, two = await client.append(ALICE, [make_new_message("one"), make_new_message("two")])
+        await client.append(ALICE, [make_new_message("three")], below)
+        await client.write_documents(ALICE, [PutDocument(f"{SCRIPTS_PREFIX}main", b"keep;")])
+        with record_flushes() as flushes:
+            assert (await export(client, out, format_)).scripts == 1
+            assert flushes.list_unflushed(tmp_path) == []
+            await client.move_messages(ALICE, [one.message_id], work, source="INBOX")
+            await client.expunge_messages(ALICE, [two.message_id])
+            await client.update_mailbox(ALICE, below, name="Renamed")
+            await export(client, out, format_)
+            assert flushes.list_unflushed(tmp_path) == []
 
 
 async def test_maildir_export_for_dovecot_and_mutt(tmp_path: Path) -> None:
@@ -330,7 +371,7 @@ async def test_unwritable_directory_is_reported(
         with pytest.raises(SettingsError, match="file is not a directory"):
             await export(client, tmp_path / "file", ExportFormat.EML)
 
-        def fail_with_disk_full(*_: object) -> None:
+        def fail_with_disk_full(*_: object, **__: object) -> None:
             raise OSError(28, "No space left on device")
 
         monkeypatch.setattr(mailfiles, "write_file", fail_with_disk_full)
