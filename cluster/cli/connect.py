@@ -21,6 +21,7 @@ from mailraft.wire.credentials import SECRET_CERTIFICATE_FILE, AnyCredentials, C
 
 if TYPE_CHECKING:
     from mailraft.client import AsyncClient, Consistency
+    from mailraft.client.options import WriteLevel
 
 LOCAL_DIRECTORY = Path(".mailraft")
 DEADLINE_S = 10.0
@@ -74,7 +75,7 @@ class ClusterConnection:
     def credentials(self) -> AnyCredentials:
         return Insecure() if self.certs is None else Credentials(self.certs, self.name)
 
-    def client(self) -> AsyncClient:
+    def client(self, writes: WriteLevel | None = None) -> AsyncClient:
         """Return a client that calls the nodes, or the target if it reaches none of them."""
         from mailraft.client import AsyncClient
         from mailraft.client.calls import CLUSTER_DEFAULT
@@ -87,6 +88,7 @@ class ClusterConnection:
             deadline_s=DEADLINE_S,
             # Each command has a new session, which could miss what the last command wrote.
             reads={"consistency": cast("Consistency", CLUSTER_DEFAULT)},
+            writes=writes,
         )
 
 

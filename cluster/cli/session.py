@@ -43,6 +43,7 @@ from mailraft.wire import errors
 
 if TYPE_CHECKING:
     from mailraft.client import AsyncClient
+    from mailraft.client.options import WriteLevel
     from mailraft.cluster.ops.operator import AdminClient
     from mailraft.cluster.ops.status import ClusterStatus
     from mailraft.v1 import job_pb2
@@ -102,6 +103,7 @@ class CommandSession:
         self._has_certs_option = certs is not None
         self._resolve_with = partial(resolve_connection, server, insecure=insecure, name=role)
         self._exit_stack = AsyncExitStack()
+        self._writes: WriteLevel | None = None
         self.deferred_warnings: list[str] = []
 
     def set_default_certs(self, directory: Path) -> None:
@@ -140,7 +142,7 @@ class CommandSession:
 
     @cached_property
     def client(self) -> AsyncClient:
-        client = self.checked_connection.client()
+        client = self.checked_connection.client(self._writes)
         self._exit_stack.push_async_exit(client)
         return client
 
@@ -150,9 +152,26 @@ class CommandSession:
 
         Raises ClusterError if that certificate is missing.
         """
-        client = self._resolve_admin().client()
+        client = self._resolve_admin().client(self._writes)
         self._exit_stack.push_async_exit(client)
         return client
+
+    async def require_commits(self) -> None:
+        """Make the writes of the clients that are used from now on wait for their commit.
+
+        If the cluster's default level is ACCEPTED, a response has no result, and its write may
+        still be lost. A command that reports a copy or deletes its source must not rely on that.
+        """
+        from mailraft.client import Ack
+
+        if self._writes is not None:
+            return
+        policy = (await self.client.cluster_map(policy_only=True)).policy
+        self._writes = {}
+        if policy.default_ack == Ack.ACCEPTED.value:
+            self._writes = {"ack": Ack.QUORUM}
+            for name in ("client", "admin_client"):
+                vars(self).pop(name, None)
 
     def find_admin_client(self) -> AsyncClient | None:
         """Return a client with the admin certificate, or None if that certificate is missing."""

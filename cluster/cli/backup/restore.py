@@ -494,10 +494,7 @@ async def _open_target(session: CommandSession) -> AsyncIterator[RestoreTarget]:
     from mailraft.cluster.backup.node_client import BackupNodeClient
     from mailraft.cluster.backup.restoring.restore import RestoreTarget
 
-    async with (
-        BackupNodeClient(
-            await session.operator.map(), session.node_credentials, session.operator.map
-        ) as nodes,
-        session.connection.client() as client,
-    ):
-        yield RestoreTarget(client, nodes)
+    await session.require_commits()
+    fetch_map = session.operator.map
+    async with BackupNodeClient(await fetch_map(), session.node_credentials, fetch_map) as nodes:
+        yield RestoreTarget(session.client, nodes)

@@ -19,6 +19,7 @@ async def load_admin_context(
     from mailraft.accounts.administration.context import AdminContext
     from mailraft.accounts.shares.policy import SharingPolicy
 
+    await session.require_commits()
     if policy is None:
         policy = SharingPolicy.from_table(await load_domain_table(session))
     return AdminContext.for_operator(session.client, policy=policy, warn=session.warn)

@@ -133,6 +133,7 @@ async def rename(
     from mailraft.accounts.renaming import domains
     from mailraft.web.records.domains import revoke_domain
 
+    await session.require_commits()
     client = session.client
     old = domain_renames.normalize_domain(old)
     new = domain_renames.normalize_domain(new)

@@ -51,6 +51,7 @@ async def rename(
     from mailraft.accounts.administration.sender_effects import SenderChange, report_stranded_mail
     from mailraft.accounts.renaming import account as renaming
 
+    await session.require_commits()
     client = session.client
     local = await load_extended_table(session, domains)
     operator = session.find_admin_client()
