@@ -88,9 +88,10 @@ class MapFollower:
         recovery.
         """
         others = [peer.address for peer in self._maps.peers() if peer.node != self._maps.node]
-        received = await self.fetch_maps({*others, *more_addresses}, known_epoch=self._maps.epoch)
+        # The saved map lacks the feature level, so a map of the same epoch is needed too.
+        received = await self.fetch_maps({*others, *more_addresses}, known_epoch=0)
         if received:
-            self._install(max(received, key=lambda each: each.epoch))
+            self._install(max(received, key=lambda each: (each.epoch, each.feature_level)))
         return bool(received)
 
     async def fetch_maps(
@@ -138,7 +139,8 @@ class MapFollower:
     async def _follow_local_replica(self, meta: MetaGroup, timer: NodeTimer) -> None:
         view = meta.get_local_view()
         head = state.read_head(view) if view is not None else None
-        if view is not None and head is not None and head.epoch > self._maps.epoch:
+        is_news = head is not None and self._maps.is_older_than(head.epoch, head.feature_level)
+        if view is not None and is_news:
             newest = state.build_cluster_map(view)
             assert newest is not None
             self._install(newest)
@@ -173,7 +175,8 @@ class MapFollower:
         leaderless_end_s = time.monotonic() + LEADERLESS_S_MAX
         async with open_channel(peer.address, self._credentials) as channel:
             stub = cluster_pb2_grpc.ClusterServiceStub(channel)
-            request = cluster_pb2.WatchClusterMapRequest(known_epoch=self._maps.epoch)
+            # The first update is the whole map, because this node may lack its feature level.
+            request = cluster_pb2.WatchClusterMapRequest()
             updates = stub.WatchClusterMap(request).__aiter__()
             while True:
                 timeout_s = heartbeats.get_silence_limit_s(self._maps.feature_level)

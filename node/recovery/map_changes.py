@@ -37,6 +37,7 @@ class MapAdopter:
         self._listeners = listeners
         # Starting at 0 forces one pass, because the map may have changed since startup.
         self._adopted_epoch = 0
+        self._adopted_level = 0
 
     def declare_task(self) -> BackgroundTask:
         return BackgroundTask("map", self._adopt_next, interval_s=0, on_failure=OnFailure.STOP)
@@ -46,8 +47,11 @@ class MapAdopter:
         is_pending = hosting.pending_removal or hosting.awaited_forks
         timeout_s = REMOVAL_POLL_S if is_pending else MAP_WAIT_S
         await self._view.wait_newer(self._adopted_epoch, timeout_s)
-        if self._view.epoch > self._adopted_epoch or is_pending:
+        # A node that has lost its store can learn the feature level without a new epoch.
+        has_new_level = self._view.feature_level != self._adopted_level
+        if self._view.epoch > self._adopted_epoch or has_new_level or is_pending:
             self._adopted_epoch = self._view.epoch
+            self._adopted_level = self._view.feature_level
             self._streams.refresh()
             await self._runtime.run_between_steps(
                 lambda: hosting.apply_map(self._removal.may_remove)

@@ -6,7 +6,8 @@ group is unavailable, and distinguishes a newly placed replica from one whose di
 
 The copy omits the feature level, which is stored in the data directory's own record instead. A
 version that is too old finds the level there and reports it clearly, whereas it would simply fail
-to parse the copy.
+to parse the copy. A node that has lost its store therefore knows the epoch but not the level, and
+takes the level from another map of the same epoch.
 """
 
 from __future__ import annotations
@@ -119,13 +120,20 @@ class ClusterMaps:
         """
         if cluster_map.cluster_id != self._map.cluster_id:
             raise MapFileError(f"the map belongs to another cluster, {cluster_map.cluster_id}")
-        if cluster_map.epoch <= self._map.epoch:
+        if not self.is_older_than(cluster_map.epoch, cluster_map.feature_level):
             return False
         mapfile.check(cluster_map)
+        level = self.feature_level
         self._set_map(cluster_map)
+        if not cluster_map.feature_level:  # The sender may have lost its store.
+            self.restore_feature_level(level)
         self._changed.set()
         self._changed = asyncio.Event()
         return True
+
+    def is_older_than(self, epoch: int, feature_level: int) -> bool:
+        """Return whether a map with this epoch and this feature level would be news."""
+        return (self._map.epoch, self._map.feature_level) < (epoch, feature_level)
 
     @property
     def has_saved_copy(self) -> bool:

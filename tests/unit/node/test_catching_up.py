@@ -34,6 +34,9 @@ class FakePeer(cluster_pb2_grpc.ClusterServiceServicer):
     ) -> cluster_pb2.GetClusterMapResponse:
         if self._hangs:
             await asyncio.Event().wait()
+        if request.known_epoch == self.cluster_map.epoch:
+            hints = {"cluster_id": self.cluster_map.cluster_id, "epoch": request.known_epoch}
+            return cluster_pb2.GetClusterMapResponse(map=hints)
         return cluster_pb2.GetClusterMapResponse(map=self.cluster_map)
 
 
@@ -84,6 +87,23 @@ async def test_the_newest_map_of_all_responding_peers_is_installed() -> None:
         maps = ClusterMaps(first, 1)
         assert not await catch_up(maps)
         assert maps.epoch == 9
+
+
+async def test_a_node_that_has_lost_its_store_learns_the_feature_level() -> None:
+    """Its saved map has the newest epoch but no level, and so has that of another damaged node."""
+    current = make_initial_map(count=3)
+    current.feature_level = 8
+    saved = with_epoch(current, current.epoch)
+    saved.ClearField("feature_level")
+    async with serving(saved) as damaged, serving(current) as intact:
+        saved.nodes[1].address = damaged
+        saved.nodes[2].address = intact
+        maps = ClusterMaps(saved, 1)
+        assert not await catch_up(maps)
+    assert maps.feature_level == 8
+    assert not maps.install(current)
+    assert maps.install(with_epoch(saved, saved.epoch + 1))
+    assert maps.feature_level == 8
 
 
 async def test_a_node_that_was_removed_while_down_does_not_start() -> None:
