@@ -16,7 +16,7 @@ import grpc
 
 from mailraft.cluster.backup.format.chunks import Row, decode_rows
 from mailraft.cluster.backup.format.envelope import DamagedBackupError
-from mailraft.cluster.backup.shard_map import find_shard
+from mailraft.cluster.backup.shard_map import find_shard, list_members
 from mailraft.internal.v1 import (
     audit_service_pb2,
     audit_service_pb2_grpc,
@@ -334,7 +334,8 @@ class BackupNodeClient:
             else:
                 self._unresponsive.discard(node)
 
-        await asyncio.gather(*(send(each.id, self._get_stub(each.id)) for each in self.map.nodes))
+        members = list_members(self.map)
+        await asyncio.gather(*(send(each, self._get_stub(each)) for each in members))
         return responses
 
     def _get_shard(self, group: int) -> cluster_pb2.Shard:
@@ -355,7 +356,7 @@ class BackupNodeClient:
     async def check_restore_support(self) -> None:
         """Raise MailraftError unless every node supports the CreateRestored RPC."""
         request = pb.CreateRestoredRequest(validate_only=True)
-        for node in [each.id for each in self.map.nodes]:
+        for node in list_members(self.map):
             try:
                 await self._get_stub(node).CreateRestored(request, timeout=CREATE_S_MAX)
             except grpc.aio.AioRpcError as error:
@@ -434,8 +435,7 @@ class BackupNodeClient:
                     positions = {(each.index, each.ordinal) for each in shard.positions}
                     lost.setdefault(shard.group, {})[node] = positions
 
-        members = (each for each in self.map.nodes if each.state != cluster_pb2.NODE_STATE_REMOVED)
-        await asyncio.gather(*(fetch(each.id) for each in members))
+        await asyncio.gather(*map(fetch, list_members(self.map)))
         return lost
 
     async def replace_bodies(

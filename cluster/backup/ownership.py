@@ -25,6 +25,7 @@ from mailraft.cluster.backup.concurrency import call_store
 from mailraft.cluster.backup.format.envelope import BackupFileKind, DamagedBackupError, seal, unseal
 from mailraft.cluster.backup.format.manifest import format_conflict_name, format_owner_name
 from mailraft.cluster.backup.format.store import BackupStore, NotStoredError
+from mailraft.cluster.backup.shard_map import list_members
 from mailraft.cluster.errors import ClusterError
 from mailraft.internal.v1 import backup_service_pb2 as pb
 
@@ -80,7 +81,7 @@ class StoreOwnership:
                 "was started from a copy or a snapshot of the data directories",
                 "use another store or prefix for this cluster (docs/backup.md)",
             )
-        members = {each.id for each in self._nodes.map.nodes}
+        members = set(list_members(self._nodes.map))
         has_silent_holders = any(e in members and e not in responses for e in record.nodes)
         # A token on a minority could be lost, and a silent node may know that this is a copy.
         if 2 * len(responses) > len(members) and (is_known or not has_silent_holders):

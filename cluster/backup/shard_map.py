@@ -51,3 +51,8 @@ def collect_possible_slots(cluster_map: cluster_pb2.ClusterMap, group: int) -> s
         if group not in roots or roots[each.shard] == roots[group]:
             slots.update(range(each.first_slot, each.last_slot + 1))
     return slots
+
+
+def list_members(cluster_map: cluster_pb2.ClusterMap) -> list[int]:
+    """Return the numbers of a cluster's nodes. The map also lists those that were removed."""
+    return [each.id for each in cluster_map.nodes if each.state != cluster_pb2.NODE_STATE_REMOVED]

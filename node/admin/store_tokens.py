@@ -16,6 +16,7 @@ from mailraft.wire import errors
 FILE_NAME = "backup-tokens.json"
 # Several tokens are kept, because a backup may fail or be slow to write its token to the store.
 STORES_MAX, TOKENS_MAX = 64, 64
+_TENTATIVE_SUFFIX = "-tentative"
 _TOKEN = re.compile("[0-9a-f]{32}")
 
 
@@ -31,15 +32,23 @@ class StoreTokens:
             raise errors.BadFieldError("store_id and new_token must have 32 hexadecimal digits")
         with self._mutex:
             stores = self._load()
+            tentative_key = f"{request.store_id}{_TENTATIVE_SUFFIX}"
             tokens = stores.pop(request.store_id, [])
+            # After the loss of its disk, a node receives tokens that may never reach the store.
+            # They are no evidence that the store's token is that of another cluster.
+            knows_store = bool(tokens)
+            tokens += stores.pop(tentative_key, [])
+            knows_token = request.current_token in tokens
+            is_confirmed = knows_store or knows_token or not request.current_token
             # The current token must outlast any number of renewals that never reach the store.
             tokens.sort(key=lambda each: each == request.current_token)
-            stores[request.store_id] = [*tokens, request.new_token][-TOKENS_MAX:]
+            key = request.store_id if is_confirmed else tentative_key
+            stores[key] = [*tokens, request.new_token][-TOKENS_MAX:]
             recent = dict(list(stores.items())[-STORES_MAX:])
             private_files.replace(self._path, json.dumps(recent).encode())
         return pb.RenewStoreTokenResponse(
-            knows_store=bool(tokens),
-            knows_token=request.current_token in tokens,
+            knows_store=knows_store or knows_token,
+            knows_token=knows_token,
             time_ms=time.time_ns() // 1_000_000,
         )
 

@@ -112,6 +112,38 @@ async def test_failures_are_no_conflict(
         await StoreOwnership(nodes, store).confirm()
 
 
+async def test_an_empty_disk_is_no_conflict_however_often_it_is_asked(
+    nodes: TokenNodes, store: BackupStore
+) -> None:
+    """The tokens that only this node has stored do not make it deny that of the store."""
+    await StoreOwnership(nodes, store).confirm()
+    for path in (nodes.directory / "1").iterdir():
+        path.unlink()
+    for running in ({1}, {1}, {1, 2}, {1}):
+        nodes.running = running
+        await StoreOwnership(nodes, store).confirm()
+    copied = nodes.copy()
+    copied.running = {1}
+    nodes.running = {1, 2}
+    await StoreOwnership(nodes, store).confirm()
+    with pytest.raises(StoreSharedError):
+        await StoreOwnership(copied, store).confirm()
+
+
+async def test_a_copy_is_refused_after_most_nodes_were_removed(
+    nodes: TokenNodes, store: BackupStore
+) -> None:
+    """Removed nodes do not count towards the majority that a new token needs."""
+    await StoreOwnership(nodes, store).confirm()
+    copied = nodes.copy()
+    nodes.running = {1}
+    for node in nodes.map.nodes[1:]:
+        node.state = cluster_pb2.NODE_STATE_REMOVED
+    await StoreOwnership(nodes, store).confirm()
+    with pytest.raises(StoreSharedError):
+        await StoreOwnership(copied, store).confirm()
+
+
 def test_an_idle_archive_is_not_rewritten() -> None:
     """The head file in a bucket is written for new entries and on request, not for a new time."""
     requests: list[str] = []
