@@ -35,7 +35,7 @@ SMOKE_TESTS := \
 
 DRIVER := $(BIN)/python -m tests.driver
 DRIVER_OPTIONS = $(if $(SEED),--seed $(SEED)) $(if $(FAULTS),--faults $(FAULTS))
-TOPOLOGY_OPTIONS = $(if $(WITNESS),--witness) $(if $(BUCKET),--bucket)
+TOPOLOGY_OPTIONS = $(if $(WITNESS),--witness) $(if $(BUCKET),--bucket) $(if $(PLAIN),--plain)
 CORPUS_PATH = $${CORPUS:+$$(realpath "$$CORPUS")}
 
 # End the recipe unless a variable is set. The second argument describes its value.

@@ -52,6 +52,8 @@ class Workload:
     options: tuple[Option, ...] = ()
     # Otherwise, the driver runs a single trial, which applies the options by itself.
     has_trial_per_seed: bool = False
+    # A simulator runs in one process, and its result depends on nothing but its seed and options.
+    is_simulator: bool = False
     # A fault that is named several times is injected more often.
     faults: tuple[str, ...] = ()
     possible_faults: tuple[str, ...] = ()
@@ -72,6 +74,7 @@ COUNTED_SEEDS = (replace(SEEDS, default=150), replace(MINUTES, default=None), WO
 TIMED_SEEDS = (SEEDS, MINUTES, replace(WORKERS, default=1))
 WITNESS = Option("witness", False, "use two full nodes and a witness")
 BUCKET = Option("bucket", False, "move bodies to a faulty bucket")
+PLAIN = Option("plain", False, "use no witness and no bucket, whatever the seed draws")
 CORPUS = Option("corpus", "", "directories of mail, separated by colons", str)
 MAILS = Option("mails", 5_000, "the number of mails")
 VERBOSE = Option("verbose", False, "print each command or known difference")
@@ -81,35 +84,44 @@ SMTP_FAULTS = (
     *("kill-gateway-during-smtp", "kill-node", "kill-all-gateways", "kill-all-nodes"),
 )
 
+
+def _define_simulator(name: str, module: str, summary: str, *options: Option) -> Workload:
+    options = (*COUNTED_SEEDS, *options)
+    return Workload(name, module, summary, options, has_trial_per_seed=True, is_simulator=True)
+
+
 _TABLE = (
     Workload(
-        "sim",
-        "tests.sim.run",
-        "simulate Raft histories",
-        (*COUNTED_SEEDS, WITNESS, BUCKET),
+        "new-seeds",
+        "tests.sim.run_all",
+        "run all simulators on new seeds",
+        (SEEDS, replace(MINUTES, default=10.0), WORKERS),
         has_trial_per_seed=True,
     ),
-    Workload(
+    _define_simulator("sim", "tests.sim.run", "simulate Raft histories", WITNESS, BUCKET, PLAIN),
+    _define_simulator(
         "disasters",
         "tests.sim.disasters.run",
         "simulate combined disasters, recovery and backups",
-        (*COUNTED_SEEDS, WITNESS, BUCKET),
-        has_trial_per_seed=True,
+        WITNESS,
+        BUCKET,
+        PLAIN,
     ),
-    Workload(
-        "split-sim",
-        "tests.sim.splits.run",
-        "simulate shard splits with crashes and lost disks",
-        COUNTED_SEEDS,
-        has_trial_per_seed=True,
+    _define_simulator(
+        "split-sim", "tests.sim.splits.run", "simulate shard splits with crashes and lost disks"
     ),
-    Workload(
+    _define_simulator(
         "cold-splits",
         "tests.sim.cold.split_histories",
         "simulate cold storage across splits, and its mutants",
-        COUNTED_SEEDS,
-        has_trial_per_seed=True,
     ),
+    _define_simulator(
+        "lost-disk-sim", "tests.sim.run_lost_disks", "simulate voters that lose their disks"
+    ),
+    _define_simulator(
+        "quorum-sim", "tests.sim.run_quorum_reads", "simulate QUORUM reads during faults"
+    ),
+    _define_simulator("control-sim", "tests.sim.run_control", "simulate the controller's jobs"),
     Workload(
         "account-model",
         "tests.sim.account_model.run",

@@ -7,10 +7,9 @@ unless its clocks differ by more than leases allow. watch.py checks safety at ev
 properties.py checks the finished history. A failure is printed with its seed and with the fewest
 faults that reproduce it.
 
-`make sim WITNESS=1` adds witnesses (witnesses.py), whose logs must be empty at the end. `make sim
-BUCKET=1` runs the mail state machine, the mail handlers and cold storage on each node (cold/), so
-that elections and snapshots interrupt moves, repacks, recalls and deletions. The two can be
-combined.
+Some histories have witnesses (witnesses.py), whose logs must be empty at the end. Those with a
+bucket run the mail state machine, the mail handlers and cold storage on each node (cold/), so that
+elections and snapshots interrupt moves, repacks, recalls and deletions.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Runs a random history of Raft groups for each seed, and counts its events.
 
-With --witness, the groups have witnesses, and an operator loses disks and changes the members.
-With --bucket, the nodes store mail and move it to a faulty bucket.
+The seed decides on witnesses and a bucket, unless an option does. With witnesses, an operator
+also loses disks and changes the members. With a bucket, the nodes store mail and move it there.
 """
 
 from __future__ import annotations
@@ -11,9 +11,10 @@ from collections import Counter
 
 from tests.driver.trial import Trial
 from tests.sim.cold.raft_histories import ColdRaftHistory
-from tests.sim.disasters.history import GuaranteeViolation
+from tests.sim.disasters.violations import GuaranteeViolation
 from tests.sim.histories import History, draw_plan, draw_witness_plan, run_history
 from tests.sim.shrink import TRANSCRIPT_LINES, shrink
+from tests.sim.topology import choose_topology
 from tests.sim.witnesses import WitnessOperator
 
 
@@ -54,9 +55,9 @@ def run_chunk(seeds: range, *, witness: bool = False) -> tuple[Counter[str], str
     return counts, ""
 
 
-def _run_with_bucket(trial: Trial) -> None:
+def _run_with_bucket(trial: Trial, *, witness: bool) -> None:
     logging.disable(logging.CRITICAL)
-    draw = draw_witness_plan if trial.options.witness else draw_plan
+    draw = draw_witness_plan if witness else draw_plan
     history = ColdRaftHistory(draw(trial.seed))
     try:
         trial.counts.update(history.run())
@@ -67,10 +68,11 @@ def _run_with_bucket(trial: Trial) -> None:
 
 def run(trial: Trial) -> None:
     """Run the history of one seed, and report a minimal transcript if it fails."""
-    if trial.options.bucket:
-        _run_with_bucket(trial)
+    topology = choose_topology(trial)
+    if topology.bucket:
+        _run_with_bucket(trial, witness=topology.witness)
         return
-    counts, failure = run_chunk(range(trial.seed, trial.seed + 1), witness=trial.options.witness)
+    counts, failure = run_chunk(range(trial.seed, trial.seed + 1), witness=topology.witness)
     trial.counts.update(counts)
     if failure:
         trial.fail(failure)

@@ -26,7 +26,7 @@ class HistoryFailure:
             [
                 f"seed {plan.seed}: {self.error}",
                 f"to reproduce: make test SUITE=sim SEEDS=1 SEED={plan.seed}"
-                + (" WITNESS=1" if plan.witnesses else ""),
+                + (" WITNESS=1" if plan.witnesses else " PLAIN=1"),
                 "the smallest failing plan that was found:",
                 f"  {plan.nodes} nodes, {plan.spares} spares, {plan.groups} groups",
                 f"  {plan.clients} clients, flushes of {plan.flush_s} s",

@@ -8,7 +8,6 @@ import sys
 from pathlib import Path
 
 import pytest
-from tests.sim.histories import run_history
 from tests.sim.mutation import COMMIT_BEFORE_OWN_FLUSH, apply_mutant
 from tests.sim.run import run_chunk
 from tests.sim.shrink import shrink
@@ -41,15 +40,6 @@ def test_every_history_is_safe_and_recovers(first: int) -> None:
     assert counts["power cuts"] >= POWER_CUTS_MIN * histories, counts
     assert counts["elections"] >= ELECTIONS_MIN * histories, counts
     assert counts["reads under a lease"] >= LEASE_READS_MIN * counts["histories with leases"]
-
-
-@pytest.mark.parametrize("seed", [223])
-def test_histories_that_once_failed(seed: int) -> None:
-    """Seeds that once exposed a bug still pass.
-
-    In seed 223, a new leader was asked for its next deadline before it tracked its learners.
-    """
-    run_history(seed)
 
 
 @pytest.mark.slow

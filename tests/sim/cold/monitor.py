@@ -7,7 +7,7 @@ from collections.abc import Collection, Iterable
 
 from tests.sim.cold.storage import GROUP, SimulatedColdStorage
 from tests.sim.disasters.account_model import read_shard_clock
-from tests.sim.disasters.history import GuaranteeViolation, ViolationKind
+from tests.sim.disasters.violations import GuaranteeViolation, ViolationKind
 
 from mailraft.node.cold import pack
 from mailraft.node.common.interfaces import View

@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 from tests.sim.cold.raft_histories import ColdRaftHistory
 from tests.sim.disasters import histories as disasters
-from tests.sim.disasters.history import GuaranteeViolation, ViolationKind
+from tests.sim.disasters.violations import GuaranteeViolation, ViolationKind
 from tests.sim.histories import draw_plan
 from tests.sim.watch import PropertyError
 from tests.support.mutated import mutated
@@ -231,13 +231,11 @@ MUTANTS = (
         ),
     ),
     # ---- backups
-    # The node and the backup command each prevent this on their own.
     _define(
         "a backup silently omits the bodies of a lost pack",
         ViolationKind.DETECTED_BAD_BACKUP,
         "damaged pack",
-        ("node.admin.backup_source", "if not self._skip_lost:", "if False:"),
-        ("cluster.backup.create", "if writer.missing_bodies and ", "if False and "),
+        ("cluster.backup.format.chunks", "tuple(self._required.list_missing())", "()"),
     ),
     _define(
         "the replay of an archived move deletes the body",

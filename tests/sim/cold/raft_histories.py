@@ -9,11 +9,11 @@ from dataclasses import replace
 from random import Random
 from typing import Any, cast
 
+from tests.sim.cold.direct_client import DirectClient
 from tests.sim.cold.monitor import check_local_bodies, list_blobs
 from tests.sim.cold.raft_world import CALL_WAIT_S, ColdWorld, NodeProcess
 from tests.sim.cold.storage import GROUP, use_small_commands
 from tests.sim.disasters.account_model import LiveShard, MessageFactory
-from tests.sim.disasters.calls import SimulatedClient
 from tests.sim.faults import FaultInjector
 from tests.sim.histories import CALM_S, HEAL_TIME_S, HistoryPlan, are_replicas_equal, end_faults
 from tests.sim.watch import PropertyError
@@ -126,12 +126,12 @@ class ColdRaftHistory:
         client = None
         while self._is_serving:
             if process.replica.leadership.leading:
-                client = client or SimulatedClient(cast("Any", process), wait_s=CALL_WAIT_S)
+                client = client or DirectClient(cast("Any", process), wait_s=CALL_WAIT_S)
                 with suppress(errors.UnavailableError):
                     await self._send_write(client)
             await asyncio.sleep(self._rng.uniform(*WRITE_PAUSE_S))
 
-    async def _send_write(self, client: SimulatedClient) -> None:
+    async def _send_write(self, client: DirectClient) -> None:
         kept = self._list_kept()
         if not self._has_account:
             with suppress(errors.AccountExistsError):

@@ -72,7 +72,9 @@ class SimulatedColdStorage:
         return self.outdated_keys.get(node, self.keys)
 
 
-class _SimulatedAccess(ColdAccess):
+class SimulatedAccess(ColdAccess):
+    """The access of one node to the simulated bucket."""
+
     def __init__(self, storage: SimulatedColdStorage, node: int) -> None:
         # A cache hides the bucket, so every second node has none.
         super().__init__(ColdOptions(storage.bucket.url, cache_bytes=node % 2 * (1 << 20)))
@@ -98,7 +100,7 @@ class ColdNode(ABC):
         self.storage, self.cluster, self.store, self.wait_s = storage, cluster_view, store, wait_s
         self.number: int = cluster_view.node
         self.node_name = f"n{self.number}"
-        self.access = _SimulatedAccess(storage, self.number)
+        self.access = SimulatedAccess(storage, self.number)
         self.cold_reader = ColdReader(self.access, _METRICS, self.timer_s, self.run_in_thread)
         self._readiness = Readiness(cluster_view, self._ask_peer, self.timer_s, self.run_in_thread)
         self.context = ColdContext(

@@ -8,13 +8,17 @@ from dataclasses import dataclass, field, replace
 from typing import Any, Protocol
 
 from mailraft.cluster.backup.format.envelope import DamagedBackupError
-from mailraft.cluster.backup.restoring.account import iter_account_ids, read_account
+from mailraft.cluster.backup.restoring.account import iter_account_ids, read_account, read_document
 from mailraft.internal.v1 import record_pb2
 from mailraft.node.common.interfaces import View
 from mailraft.node.engine import keys
 from mailraft.node.engine.store import NodeStore
+from mailraft.node.mailstore.queries.documents import scan_names
+from mailraft.node.mailstore.queries.logins import scan_aliases
+from mailraft.wire.reserved_attributes import RENAME_COPY, RENAME_SOURCE
 
 INBOX = "INBOX"
+DOCUMENT_PREFIX = "notes/"  # The model ignores the documents that mailraft itself writes.
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,6 +46,18 @@ class AccountModel:
     mailboxes: Mapping[str, str] = field(default_factory=lambda: {INBOX: INBOX})
     # keyed by the number in the subject
     messages: Mapping[int, MessageModel] = field(default_factory=dict)
+    documents: Mapping[str, bytes] = field(default_factory=dict)
+    # Accounts and aliases share their names, so an alias is a model that has nothing but targets.
+    targets: tuple[str, ...] = ()
+
+    @classmethod
+    def for_alias(cls, targets: Iterable[str]) -> AccountModel:
+        return cls(mailboxes={}, targets=tuple(targets))
+
+    def with_document(self, name: str, content: bytes | None) -> AccountModel:
+        """Return a copy in which a document has some content, or with None is deleted."""
+        documents = {**self.documents, name: content}
+        return replace(self, documents={n: e for n, e in documents.items() if e is not None})
 
     def with_mail(self, number: int, mail: MessageModel) -> AccountModel:
         return replace(self, messages={**self.messages, number: mail})
@@ -70,7 +86,8 @@ class AccountModel:
             known = now.messages.get(number)
             kept = known.mailboxes & newer if known is not None else frozenset[str]()
             messages[number] = replace(mail, mailboxes=mail.mailboxes | kept)
-        return AccountModel({**self.mailboxes, **now.mailboxes}, messages)
+        mailboxes = {**self.mailboxes, **now.mailboxes}
+        return AccountModel(mailboxes, messages, {**self.documents, **now.documents}, self.targets)
 
     def differences(self, other: AccountModel) -> list[str]:
         """Describe how `other` differs from these contents."""
@@ -78,6 +95,10 @@ class AccountModel:
             *_missing("mail", self.messages, other.messages),
             *_missing("mailbox", self.mailboxes, other.mailboxes),
         ]
+        if self.documents != other.documents:
+            lines.append(f"the documents are {other.documents}, expected {self.documents}")
+        if self.targets != other.targets:
+            lines.append(f"the targets are {other.targets}, expected {self.targets}")
         lines += [
             f"message {number} is {other.messages[number]}, expected {self.messages[number]}"
             for number in sorted(self.messages.keys() & other.messages.keys())
@@ -135,13 +156,14 @@ class AccountReading:
     bodies: dict[int, tuple[int, int]]  # The log index and the ordinal of each message's body.
     # Maps each identifier that a client may cache to its object, which must never change.
     names: dict[tuple[Any, ...], object]
+    is_being_renamed: bool  # The account is the source or the copy of an unfinished rename.
 
 
 class MessageFactory:
     """A generator of numbered messages that later recognizes them by their content."""
 
     def __init__(self) -> None:
-        self.count = self.mailboxes = 0
+        self.count = 0
         self._numbers: dict[bytes, int] = {}
         self._raw: dict[int, bytes] = {}
 
@@ -185,7 +207,7 @@ class MessageFactory:
             number = self._numbers.get(each.sha256, 0)
             if number in messages:
                 raise CorruptAccountError(f"{account} contains message {number} twice")
-            if bodies:
+            if bodies and not is_omitted(shard, (each.body.index, each.body.ordinal)):
                 self._compare(number, lambda each=each: stored.read_raw(each))  # type: ignore[misc]
             memberships = frozenset(
                 original_names[membership.mailbox] for membership in each.memberships
@@ -204,10 +226,15 @@ class MessageFactory:
                     if mailbox.mailbox == membership.mailbox
                 )
                 names["UID", account, membership.mailbox, validity, membership.uid] = number
-        contents = AccountModel(mailboxes, messages)
+        documents = {
+            name: read_document(stored, name, document)
+            for name, document in scan_names(shard.view, account, 0, DOCUMENT_PREFIX)
+        }
+        contents = AccountModel(mailboxes, messages, documents)
         names["state", account, *incarnation, record.modseq] = contents
         mailbox_numbers = {mailbox: n for n, mailbox in original_names.items()}
-        return AccountReading(contents, mailbox_numbers, numbers, positions, names)
+        is_marked = any(each.key in (RENAME_SOURCE, RENAME_COPY) for each in record.attributes)
+        return AccountReading(contents, mailbox_numbers, numbers, positions, names, is_marked)
 
     def _compare(self, number: int, read: Callable[[], bytes]) -> None:
         try:
@@ -218,9 +245,25 @@ class MessageFactory:
             raise CorruptAccountError(f"message {number} has the wrong content")
 
 
+def is_omitted(shard: ReadableShard, position: tuple[int, int]) -> bool:
+    """Return whether a shard is from a backup that states that it lacks a body, and does."""
+    return position in getattr(shard, "omitted", ()) and shard.body(*position) is None
+
+
 def list_accounts(shard: ReadableShard) -> list[str]:
     """Return the IDs of all accounts in a shard."""
     return list(iter_account_ids(shard))  # type: ignore[arg-type]
+
+
+def read_aliases(shard: ReadableShard) -> dict[str, AccountModel]:
+    """Return the models of all aliases in a shard."""
+    aliases = scan_aliases(shard.view, b"")
+    return {name: AccountModel.for_alias(record.targets) for _, name, record in aliases}
+
+
+def get_user(name: str) -> str:
+    """Return the user who has an account, under whichever name. A rename appends a number."""
+    return name.rstrip("0123456789")
 
 
 def read_shard_clock(view: View) -> int:

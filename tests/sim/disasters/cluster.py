@@ -1,441 +1,391 @@
-"""A simulated cluster of real stores with simplified replication.
+"""A cluster with one shard, whose nodes run the real server with its Raft, in virtual time.
 
-One entry at a time is copied to the reachable nodes. It is committed and acknowledged once a
-majority of the voters has it.
-
-The simulation follows Raft's rules without its messages and timers, which the rest of tests/sim
-covers: a leader has all committed entries, an uncommitted log tail may be replaced, and a rejoining
-replica neither votes nor counts towards a majority. A lagging member catches up from the log or
-from a snapshot. A witness follows the rules in witnesses.py.
+This class stands in for the meta group and the controller: it changes the members of the shard, and
+publishes the cluster map, which reaches each node late.
 """
 
 from __future__ import annotations
 
+import asyncio
 import copy
 import shutil
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
 from pathlib import Path
-from random import Random
 from typing import Self
 
-from tests.sim.disasters.clock import SimulatedWallClock
-from tests.sim.disasters.nodes import GROUP, FakeClusterView, SimulatedNode
-from tests.sim.disasters.witnesses import WitnessLogs
+from tests.sim.disasters.network import SimulatedNetwork
+from tests.sim.disasters.nodes import GROUP, SimulatedNode, format_address
+from tests.sim.disasters.violations import GuaranteeViolation, ViolationKind
 
-from mailraft.internal.v1 import command_pb2
+from mailraft.client import AsyncClient
+from mailraft.cluster.backup.node_client import BackupNodeClient
+from mailraft.cluster.control.topology import mapfile
 from mailraft.node.common.interfaces import (
-    AppendEntries,
-    CompactLog,
     Configuration,
-    EndRejoin,
     Entry,
-    EntryKind,
-    GroupId,
-    InstallSnapshot,
-    LogBase,
     ReplicaId,
-    TruncateLog,
     get_node_number,
     is_witness,
     replica_id,
 )
-from mailraft.node.engine.records import encode_configuration
-from mailraft.node.replica.shard import Replica
+from mailraft.node.consensus.compaction import CompactionLimits
+from mailraft.node.consensus.messages import ReleaseLog
+from mailraft.node.consensus.settings import RaftSettings
 from mailraft.node.runtime.loop import now_s
 from mailraft.v1 import cluster_pb2
 from mailraft.wire import errors, feature_levels
-from mailraft.wire.slots import SLOTS
+from mailraft.wire.credentials import Insecure
 
-NO_BYTE_LIMIT = 1 << 40  # a byte limit that is never reached
+WAIT_S_MAX = 30.0
+MAP_INTERVAL_S = 0.1
+
+
+class ClusterObserver:
+    """Receives the events of a cluster's shard, and ignores them."""
+
+    def on_appended(self, node: SimulatedNode, entries: Sequence[Entry]) -> None:
+        """Handle the entries that a node has just added to its log."""
+
+    def on_applied(self, node: SimulatedNode, entry: Entry) -> None:
+        """Handle the entry that a node has just applied."""
+
+    def on_forced(self, node: SimulatedNode) -> None:
+        """Handle a replica that has just become the only voter."""
 
 
 class SimulatedCluster:
-    """One shard on `size` nodes. It implements the services' Shards interface as the leader."""
-
-    node_name = "n1"
-    meta = None
-    node_class = SimulatedNode
+    """The nodes of one cluster. Await `start` before you use it."""
 
     def __init__(
         self,
         name: str,
         directory: Path,
-        clock: SimulatedWallClock,
-        rng: Random,
+        network: SimulatedNetwork,
         *,
         size: int = 3,
         witness: bool = False,
-        proposed: Callable[[int, int], None] = lambda *_: None,
-        applied: Callable[[SimulatedNode, Entry], None] = lambda *_: None,
+        observer: ClusterObserver | None = None,
     ) -> None:
-        """Start the nodes and elect a leader.
-
-        If `witness` is set, the last node is a witness. `proposed` is called with the index and
-        term of each command, and `applied` with each entry that a leader applies.
-        """
-        self.id, self.clock, self.rng = name, clock, rng
-        self._directory = directory
-        self._on_proposed, self._on_applied = proposed, applied
-        self.epoch = 1
-        self.leader: SimulatedNode | None = None
-        voters = (replica_id(n, 1, witness=witness and n == size) for n in range(1, size + 1))
-        self.configuration = Configuration(1, tuple(voters))
-        self._witness_logs = WitnessLogs(self)
+        """With `witness`, the last node is a witness."""
+        self.id = name
+        self.network = network
+        self.observer = observer or ClusterObserver()
         self.nodes: dict[int, SimulatedNode] = {}
-        self.unreachable: set[int] = set()  # members that are currently unreachable
-        # The leader does not wait for these members, as if they had been replaced.
-        self.given_up: set[int] = set()
-        for number in range(1, size + 1):
-            self._add(number)
-        self.cluster = FakeClusterView(self.nodes[1])
-        self.elect()
+        self.unreachable: frozenset[int] = frozenset()  # These are cut off from all other nodes.
+        self.blocks_calls = True  # Otherwise, a partition concerns only the port of Raft.
+        self.is_hidden = False  # The operator and the clients cannot reach a hidden cluster.
+        self._directory = directory
+        self._incarnation = 1
+        rng = network.rng
+        self.releases_logs = rng.random() < 0.5
+        # Small messages let a replica be interrupted in the middle of catching up.
+        message_bytes = rng.choice((300, 1 << 20))
+        self.raft_settings = RaftSettings(
+            message_bytes=message_bytes,
+            send_window_bytes=4 * message_bytes,
+            compaction=CompactionLimits(rng.choice((16, 10_000, 10_000))),
+        )
+        numbers = [next(network.node_numbers) for _ in range(size)]
+        nodes = [_describe_node(n, witness=witness and n == numbers[-1]) for n in numbers]
+        self.map = mapfile.make(nodes, 1, cluster_id=name)
+        self.map.feature_level = feature_levels.LEVEL
+        voters = sorted(each.replica_id for each in self.map.shards[0].replicas)
+        self.configuration = Configuration(1, tuple(voters))
 
-    # ---- members
+    async def start(self) -> None:
+        for each in self.map.nodes:
+            await self._start_node(each.id)
+        self._start_publisher()
+        await self.wait_until(lambda: self.is_level, "the first election")
+
+    def connect(self) -> AsyncClient:
+        """Return a new client, which knows the nodes that exist now."""
+        addresses = [format_address(each) for each in self.nodes]
+        return AsyncClient(addresses, insecure=True, direct=True)
+
+    def connect_backup(self) -> BackupNodeClient:
+        return BackupNodeClient(self.get_hinted_map(), Insecure(), self._fetch_map)
+
+    # ---- the state of the shard ------------------------------------------------------------------
 
     def members(self) -> list[SimulatedNode]:
-        """Return the nodes of the current configuration that have not been permanently lost."""
+        """Return the voters in the newest map that have not been permanently lost."""
         numbers = [get_node_number(each) for each in self.configuration.voters]
         return [self.nodes[number] for number in numbers if number in self.nodes]
 
     def list_full_members(self) -> list[SimulatedNode]:
-        return [each for each in self.members() if not each.is_witness]
+        return [each for each in self.members() if not is_witness(each.member_id)]
+
+    def list_followers(self) -> list[SimulatedNode]:
+        """Return the full members other than the leader."""
+        leader = self.leader
+        return [each for each in self.list_full_members() if each is not leader]
 
     @property
-    def serves(self) -> bool:
-        """Whether the shard has a leader that can reach a majority."""
-        participants = [each for each in self.members() if self._is_participating(each)]
-        return self.leader is not None and self._is_majority(participants)
+    def leader(self) -> SimulatedNode | None:
+        """The node that believes that it leads, in the newest history and term, or None."""
+        running = (each for each in self.nodes.values() if each.has_replica)
+        leading = [each for each in running if each.replica.leadership.leading]
+        return max(leading, key=lambda each: each.log_end[::-1], default=None)
 
-    def list_voters_in_contact(self, leader: SimulatedNode) -> frozenset[ReplicaId]:
-        """Return the voters that respond to a node which believes that it leads."""
-        reached = self.members() if leader is self.leader else [leader]
-        return frozenset(e.replica.replica for e in reached if self._is_participating(e))
+    @property
+    def can_serve(self) -> bool:
+        """Whether a majority of the voters, with a full one among them, is connected."""
+        voters = self.configuration.voters
+        connected = [each for each in self.members() if self._is_connected(each)]
+        voting = [each for each in connected if each.is_voting]
+        has_state = any(not is_witness(each.member_id) for each in voting)
+        return has_state and len(voting) > len(voters) // 2
 
-    def get_match_indexes(self, leader: SimulatedNode) -> dict[ReplicaId, int]:
-        """Return the index up to which each voter is known to have a leader's log."""
-        known = self._witness_logs.match_indexes if leader is self.leader else {}
-        voters = [v for v in self.configuration.voters if get_node_number(v) not in self.given_up]
-        own = {leader.replica.replica: leader.log_end[1]}
-        return {voter: known.get(voter, 0) for voter in voters} | own
-
-    def elect(self) -> bool:
-        """Elect a node whose log is at least as up to date as a majority's; return success."""
-        self.leader = None
-        participants = [each for each in self.members() if self._is_participating(each)]
-        if not self._is_majority(participants):
-            return False
-        log_ends = [each.log_end for each in participants]
-        candidates = [
-            each
-            for each in participants
-            if self._is_majority([end for end in log_ends if end <= each.log_end])
-        ]
-        self._start_term(self.rng.choice(candidates), participants)
-        if not self._hand_over(participants):
-            self.leader = None
-            return False
-        self._append(EntryKind.NOOP)
-        self.replicate_to_all()
-        return True
-
-    def transfer_leadership(self, target: SimulatedNode) -> None:
-        """Bring a full voter up to date, and let it lead in a new term."""
-        self.replicate_to(target)
-        self._start_term(target, [each for each in self.members() if self._is_participating(each)])
-        self._append(EntryKind.NOOP)
-
-    def _start_term(self, leader: SimulatedNode, participants: list[SimulatedNode]) -> None:
-        self.leader = leader
-        self._witness_logs.match_indexes.clear()
-        term = 1 + max(each.state.hard_state.term for each in participants)
-        for each in participants:
-            each.follow(term, leader)
-
-    def _hand_over(self, participants: list[SimulatedNode]) -> bool:
-        """Let a full voter take over if a witness leads, and return whether a full voter leads."""
+    @property
+    def is_settled(self) -> bool:
+        """Whether a leader is in contact with a majority, and has applied its whole log."""
         leader = self.leader
-        assert leader is not None
-        if not leader.is_witness:
-            return True
-        targets = [e for e in participants if not e.is_witness and not _needs_snapshot(leader, e)]
-        if targets:
-            self.replicate_to(targets[0])
-            self._start_term(targets[0], participants)
-        return bool(targets)
+        if leader is None or not leader.serves or not self._is_connected(leader):
+            return False
+        end = leader.replica.leadership.term, leader.applied
+        return self.can_serve and leader.log_end == end
 
-    def replicate_to_all(self) -> None:
-        """Replicate the committed entries to every reachable member."""
-        if self.leader is not None:
-            for each in self.members():
-                if each is not self.leader and self._is_participating(each):
-                    self.replicate_to(each)
+    @property
+    def is_level(self) -> bool:
+        """Whether the shard is settled, and every member votes and has applied the whole log."""
+        members = self.members()
+        if not self.is_settled or not all(each.is_voting for each in members):
+            return False
+        end = self.leader.log_end
+        applied = {each.applied for each in self.list_full_members()}
+        return applied == {end[1]} and all(each.commit == end[1] for each in members)
 
-    def replicate_to(self, node: SimulatedNode, upto: int = 0) -> None:
-        """Send a member its missing entries, up to the index `upto` if that is nonzero."""
-        leader = self.leader
-        assert leader is not None
-        node.follow(leader.replica.leadership.term, leader)
-        first, last = leader.store.log_range(GROUP)
-        if node.is_witness:
-            if not self._witness_logs.skip(node):
-                return
-        elif _needs_snapshot(leader, node):
-            _send_snapshot(leader, node)
-        begin, end = node.store.log_range(GROUP)
-        at = min(end, last)
-        while at > max(first, begin) and node.term_at(at) != leader.term_at(at):
-            at -= 1
-        if at < end:
-            node.store.write([TruncateLog(GROUP, at + 1)])
-        if at < (upto or last):
-            entries = leader.store.log(GROUP).entries(at + 1, upto or last, NO_BYTE_LIMIT)
-            node.store.write([AppendEntries(GROUP, tuple(entries))])
-        node.store.flush()
-        node.apply(min(leader.commit, node.store.log_range(GROUP)[1]))
-        self._witness_logs.record_match(node)
-        if node.is_witness:
-            self._witness_logs.discard(node)
+    def _is_connected(self, node: SimulatedNode) -> bool:
+        return node.number not in self.unreachable or len(self.configuration.voters) == 1
 
-    def refill(self, node: SimulatedNode, share: float) -> None:
-        """Send a rejoining member the fraction `share` of its missing entries.
+    async def settle(self) -> bool:
+        """Wait for the election that is possible, and return whether the shard takes writes.
 
-        The member becomes a voter again once it has caught up.
+        If it does, no call that has timed out can still take effect.
         """
-        assert self.leader is not None
-        last = self.leader.commit
-        at = node.commit
-        upto = at + max(1, round((last - at) * share)) if at < last else 0
-        self.replicate_to(node, upto=0 if node.is_witness else upto)
-        if node.commit >= last and not node.is_voting:
-            node.store.write([EndRejoin(GROUP)])
-            node.store.flush()
+        await self.wait_until(lambda: self.is_settled or not self.can_serve, "an election")
+        return self.is_settled
 
-    def lose(self, nodes: Iterable[SimulatedNode]) -> None:
-        """Destroy the nodes permanently, together with their disks."""
+    async def wait_until(
+        self,
+        is_reached: Callable[[], object],
+        goal: str,
+        *,
+        kind: ViolationKind = ViolationKind.STUCK,
+        pause_s_max: float = 0.1,
+    ) -> None:
+        """Wait for something that the nodes must reach by themselves."""
+        deadline_s = now_s() + WAIT_S_MAX
+        pause_s = 0.005
+        while not is_reached():
+            if now_s() > deadline_s:
+                description = f"{goal}: {'; '.join(map(_describe_state, self.nodes.values()))}"
+                raise GuaranteeViolation(kind, description)
+            await asyncio.sleep(pause_s)
+            pause_s = min(pause_s_max, 1.5 * pause_s)
+
+    # ---- faults ----------------------------------------------------------------------------------
+
+    def isolate(self, nodes: Iterable[SimulatedNode], *, blocks_calls: bool = True) -> None:
+        """Cut each of these nodes off from all others, and reconnect the rest."""
+        self.unreachable = frozenset(each.number for each in nodes)
+        self.blocks_calls = blocks_calls
+        self.network.refresh()
+
+    async def heal(self) -> None:
+        """End the partition, and start the members that are down."""
+        self.isolate(())
+        for each in self.members():
+            if not each.up:
+                await each.start()
+
+    def lose(self, nodes: Iterable[SimulatedNode], *, keeps_disks: bool = False) -> None:
+        """Take nodes out of service for good. They stay in the map until they are removed."""
         for each in nodes:
-            each.crash()
+            if each.up:
+                each.crash()
             del self.nodes[each.number]
-            shutil.rmtree(each.directory)
-            if each is self.leader:
-                self.leader = None
+            if not keeps_disks:
+                shutil.rmtree(each.directory)
 
-    def split_off(self, nodes: list[SimulatedNode]) -> Self:
-        """Cut off a majority that includes the leader, and return it as a cluster of its own."""
-        other = copy.copy(self)
-        other.nodes = {each.number: self.nodes.pop(each.number) for each in nodes}
-        other.unreachable, other.given_up = set(), set()
-        other._witness_logs = WitnessLogs(other)
-        other._on_proposed = other._on_applied = lambda *_: None
-        for each in nodes:
-            each.cluster = other
-        self.leader = None
-        return other
-
-    def erase(self, node: SimulatedNode) -> None:
+    async def erase(self, node: SimulatedNode) -> None:
         """Restart a node with an empty data directory."""
         node.crash()
         shutil.rmtree(node.directory)
-        node.start()
+        await node.start()
 
-    def adopt_forced_replica(self, node: SimulatedNode) -> None:
-        """Adopt the configuration of a forced replica, update the cluster map and elect it."""
-        stored = node.store.load(GROUP)
-        known = stored.configurations[-1][1] if stored.configurations else None
-        self.configuration = known or stored.base.configuration
-        # Otherwise the replica would count as new, and would vote, if its data were lost later.
-        node.adopted_replicas.update(self.configuration.voters)
-        self.epoch += 1
-        self.elect()
+    def split_off(self, nodes: list[SimulatedNode]) -> Self:
+        """Cut off a majority, and return it as a hidden cluster with a meta group of its own."""
+        other = copy.copy(self)
+        other.nodes = {each.number: self.nodes.pop(each.number) for each in nodes}
+        other.observer = ClusterObserver()
+        other.is_hidden = True
+        for each in nodes:
+            each.cluster = other
+        other._start_publisher()
+        self.network.refresh()
+        return other
 
-    def grow(self, count: int, *, witness: bool = False) -> None:
-        """Add `count` nodes with up-to-date replicas. If `witness` is set, the last one is one."""
-        numbers = range(self._last_number + 10, self._last_number + 10 + count)
-        new = [replica_id(n, 1, witness=witness and n == numbers[-1]) for n in numbers]
-        self._change_voters(new, removed_node=0)
+    async def stop(self) -> None:
+        self._publisher.cancel()
+        self.lose(list(self.nodes.values()))
 
-    def replace(self, lost: SimulatedNode, *, witness: bool) -> SimulatedNode:
-        """Replace the replica of a lost node with one on a new node, and return that node."""
-        number = self._last_number + 1
-        self._change_voters([replica_id(number, 1, witness=witness)], lost.number)
-        return self.nodes[number]
-
-    def promote(self, node: SimulatedNode) -> None:
-        """Replace a node's witness with a full replica."""
-        self._change_voters([replica_id(node.number, self.epoch + 1)], node.number)
-
-    def _change_voters(self, new: list[ReplicaId], removed_node: int) -> None:
-        """Add up-to-date replicas and remove that of a node, in a single configuration change."""
-        assert self.leader is not None
-        self.replicate_to_all()
-        staying = [v for v in self.configuration.voters if get_node_number(v) != removed_node]
-        version = self.configuration.version + 1
-        self.configuration = Configuration(version, tuple(sorted((*staying, *new))))
-        self.epoch += 1
-        for number in map(get_node_number, new):
-            if number in self.nodes:
-                self.nodes[number].hosting.apply_map(lambda _group: True)
-                self.nodes[number].store.flush()
-                self.nodes[number].hosting.open_created()
-                self.nodes[number].commit = 0
-                _admit_as_voter(self.nodes[number])
-            else:
-                self._add(number)
-            self.replicate_to(self.nodes[number])
-        payload = encode_configuration(self.configuration).SerializeToString()
-        self._append(EntryKind.CONFIGURATION, payload)
-
-    def compact(self) -> None:
-        """Remove the applied entries from the log of every full replica."""
+    async def compact(self) -> None:
+        """Let each full replica remove its applied entries, unless a follower needs them."""
         for each in self.list_full_members():
             if each.serves:
-                index, term, _ = each.store.applied(GROUP)
-                base = LogBase(index, term, self.configuration)
-                each.store.write([CompactLog(GROUP, base)])
+                each.runtime.submit(ReleaseLog(GROUP, each.applied))
+        await asyncio.sleep(0.1)
 
-    def reserve_number(self) -> int:
-        """Return a number for a node that may join later."""
-        self._last_number += 1
-        return self._last_number
+    # ---- the controller --------------------------------------------------------------------------
 
-    def get_directory(self, number: int) -> Path:
-        return self._directory / f"{self.id}-n{number}"
+    async def add_node(self, *, witness: bool = False) -> SimulatedNode:
+        """Start a new node, and give it a replica."""
+        number = next(self.network.node_numbers)
+        self.edit_map().nodes.append(_describe_node(number, witness=witness))
+        node = await self._start_node(number)
+        await self._add_voter(node, witness=witness)
+        return node
 
-    def _add(self, number: int) -> None:
-        self._last_number = number
-        node = self.nodes[number] = self.node_class(self, number, self.get_directory(number))
-        node.start()
-        _admit_as_voter(node)
+    async def replace(self, number: int, *, witness: bool) -> SimulatedNode:
+        """Move the replica of a node to a new node, and return that."""
+        node = await self.add_node(witness=witness)
+        await self._remove_voter(number)
+        self.remove_lost_nodes()
+        return node
 
-    def _is_participating(self, node: SimulatedNode) -> bool:
-        return node.number not in self.unreachable and node.is_voting
+    async def promote(self, node: SimulatedNode) -> None:
+        """Replace a node's witness with a full replica."""
+        await self._remove_voter(node.number)
+        [entry] = [each for each in self.edit_map().nodes if each.id == node.number]
+        entry.witness = False
+        await self._add_voter(node, witness=False)
 
-    def _is_majority(
-        self, nodes: list[object] | list[SimulatedNode] | list[tuple[int, int]]
-    ) -> bool:
-        return len(nodes) > len(self.configuration.voters) // 2
+    def remove_lost_nodes(self) -> None:
+        """Remove the nodes that were lost from the map, as `node remove --force` does."""
+        for each in self.edit_map().nodes:
+            if each.id not in self.nodes:
+                each.state = cluster_pb2.NODE_STATE_REMOVED
 
-    # ---- the log
+    async def _start_node(self, number: int) -> SimulatedNode:
+        node = SimulatedNode(self, number, self._directory / f"n{number}")
+        self.nodes[number] = node
+        self.network.nodes[number] = node
+        await node.start()
+        return node
 
-    def process_requests(self, node: SimulatedNode) -> None:
-        """Process the pending proposals and read requests of a node's replica."""
-        replica = node.replica
-        while (entry := replica.next_entry()) is not None:
-            if node is not self.leader:  # It has been deposed, but does not know that yet.
-                replica.on_rejected(entry.token)
-                continue
-            index, term = self._append(entry.kind, entry.payload, entry.bodies, entry.token)
-            assert index, term
-        while (token := replica.next_read()) is not None:
-            if self.leader is None or not self.serves or not self._is_participating(node):
-                replica.on_read_rejected(token)
-                continue
-            if node is not self.leader:
-                self.replicate_to(node)
-            replica.on_read_index(token, self.leader.commit)
+    async def _add_voter(self, node: SimulatedNode, *, witness: bool) -> None:
+        self._incarnation += 1
+        learner = replica_id(node.number, self._incarnation, witness=witness)
+        voters = self.configuration.voters
+        await self._change_members(voters, (learner,))
+        await self.wait_until(lambda: node.is_voting and node.log_end[0], "a new replica")
+        await self._change_members(tuple(sorted((*voters, learner))), ())
 
-    def _append(
-        self, kind: EntryKind, payload: bytes = b"", bodies: tuple[bytes, ...] = (), token: int = 0
-    ) -> tuple[int, int]:
-        leader = self.leader
-        assert leader is not None
-        index, term = leader.store.log_range(GROUP)[1] + 1, leader.replica.leadership.term
-        entry = Entry(index, term, kind, payload, bodies)
-        leader.store.write([AppendEntries(GROUP, (entry,))])
-        leader.store.flush()
-        if kind is EntryKind.COMMAND:
-            self._on_proposed(index, term)
-        if token:
-            leader.replica.on_appended(token, index, term)
-        holders = [leader]
-        for each in self.members():
-            if each is not leader and self._is_participating(each):
-                self.replicate_to(each)
-                holders.append(each)
-        if self._is_majority(holders):
-            leader.apply(index)
-        return index, term
+    async def _remove_voter(self, number: int) -> None:
+        voters = self.configuration.voters
+        await self._change_members(tuple(e for e in voters if get_node_number(e) != number), ())
 
-    def notify_applied(self, node: SimulatedNode, entry: Entry) -> None:
-        if node is self.leader:
-            self._on_applied(node, entry)
+    async def _change_members(
+        self, voters: tuple[ReplicaId, ...], learners: tuple[ReplicaId, ...]
+    ) -> None:
+        version = self.configuration.version
+        deadline_s = now_s() + WAIT_S_MAX
+        refusal = "there is no leader"
+        while self.configuration.version == version:
+            if now_s() > deadline_s:
+                raise GuaranteeViolation(ViolationKind.STUCK, f"a change of members: {refusal}")
+            if (leader := self.leader) is not None:
+                change = leader.runtime.change_members(
+                    GROUP, version, voters, learners, deadline_s=now_s() + 1.0
+                )
+                try:
+                    await leader.run(change)
+                except errors.MailraftError as error:
+                    refusal = str(error)
+            await asyncio.sleep(MAP_INTERVAL_S)
+        await self.settle()
 
-    # ---- the Shards interface --------------------------------------------------------------------
+    # ---- the cluster map -------------------------------------------------------------------------
 
-    def replica_for_account(self, _account_id: str) -> Replica:
-        if self.leader is None:
-            raise errors.NoLeaderError("the majority is lost")
-        return self.leader.replica
+    def edit_map(self) -> cluster_pb2.ClusterMap:
+        """Return the map of the next epoch, which the caller must change at once."""
+        self.map = copy.deepcopy(self.map)
+        self.map.epoch += 1
+        return self.map
 
-    def body(self, group: GroupId, index: int, ordinal: int) -> bytes | None:
-        assert self.leader is not None
-        return self.leader.store.body(group, index, ordinal)
+    def get_hinted_map(self) -> cluster_pb2.ClusterMap:
+        hinted = copy.deepcopy(self.map)
+        if (leader := self.leader) is not None:
+            hinted.shards[0].leader.node_id = leader.number
+            hinted.shards[0].leader.replica_id = leader.replica.replica
+        return hinted
 
-    def policy(self) -> cluster_pb2.LevelPolicy:
-        return cluster_pb2.LevelPolicy()
+    async def _fetch_map(self) -> cluster_pb2.ClusterMap:
+        return self.get_hinted_map()
 
-    def now_s(self) -> float:
-        return now_s()
+    async def wait_for_map(self) -> None:
+        """Wait until every node that can be reached has the newest map."""
+        await self.wait_until(lambda: not self._list_outdated(), "a new map")
 
-    def wall_ms(self) -> int:
-        return self.clock.now_ms
+    def _list_outdated(self) -> list[SimulatedNode]:
+        reached = [e for e in self.nodes.values() if e.up and e.number not in self.unreachable]
+        newest = self.map.epoch, self.map.feature_level
+        return [each for each in reached if each.server.cluster.is_older_than(*newest)]
 
-    def stamp_ms(self) -> int:
-        return self.clock.now_ms
+    def _start_publisher(self) -> None:
+        self._publisher = asyncio.create_task(self._publish_maps())
+        self._publisher.add_done_callback(self._on_publisher_done)
 
-    def settle(self, command: command_pb2.Command) -> None:
-        """Leave the command unchanged, because no cluster settings apply in the simulation."""
+    def _on_publisher_done(self, task: asyncio.Task[None]) -> None:
+        with suppress(asyncio.CancelledError):
+            self.network.fail(task.exception())
 
-    def admit(self, replica: Replica, command: command_pb2.Command) -> None:
-        """Admit every command, because the disk of the leader never fills up."""
+    async def _publish_maps(self) -> None:
+        while True:
+            await asyncio.sleep(MAP_INTERVAL_S)
+            if (leader := self.leader) is not None:
+                committed = leader.runtime.host.configuration_at(GROUP, leader.commit)
+                if committed.version > self.configuration.version:
+                    self._record_members(committed)
+            for node in self._list_outdated():
+                if self.network.rng.random() < 0.6:
+                    node.server.cluster.install(self.map)
+                    self.network.refresh()
 
-    def map(self) -> cluster_pb2.ClusterMap:
-        """Return the cluster map that the meta group would maintain."""
-        cluster_map = cluster_pb2.ClusterMap(
-            cluster_id=self.id,
-            epoch=self.epoch,
-            slot_count=SLOTS,
-            slots=[cluster_pb2.SlotRange(first_slot=0, last_slot=SLOTS - 1, shard=GROUP)],
-            feature_level=feature_levels.LEVEL,
-        )
-        shard = cluster_map.shards.add(id=GROUP, configuration_version=self.configuration.version)
-        for each in self.configuration.voters:
-            cluster_map.nodes.add(id=get_node_number(each), name=f"n{get_node_number(each)}")
-            shard.replicas.add(
-                replica_id=each,
-                node_id=get_node_number(each),
-                role=cluster_pb2.REPLICA_ROLE_VOTER,
-                witness=is_witness(each),
-            )
-        if self.leader is not None:
-            shard.leader.node_id = self.leader.number
-            shard.leader.replica_id = self.leader.replica.replica
-        return cluster_map
-
-
-def _admit_as_voter(node: SimulatedNode) -> None:
-    """Let a new replica vote, because the simulation has neither learners nor a bootstrap."""
-    node.store.write([EndRejoin(GROUP)])
-    node.store.flush()
-
-
-def _needs_snapshot(leader: SimulatedNode, node: SimulatedNode) -> bool:
-    """Return whether a full replica lacks an entry that is no longer in the leader's log."""
-    base = leader.store.log_range(GROUP)[0]
-    return node.applied < base and node.term_at(base) != leader.term_at(base)
+    def _record_members(self, configuration: Configuration) -> None:
+        self.configuration = configuration
+        [shard] = self.edit_map().shards
+        shard.configuration_version = configuration.version
+        del shard.replicas[:]
+        for role, members in (
+            (cluster_pb2.REPLICA_ROLE_VOTER, configuration.voters),
+            (cluster_pb2.REPLICA_ROLE_LEARNER, configuration.learners),
+        ):
+            for each in members:
+                shard.replicas.add(
+                    replica_id=each,
+                    node_id=get_node_number(each),
+                    role=role,
+                    witness=is_witness(each),
+                )
 
 
-def _send_snapshot(leader: SimulatedNode, node: SimulatedNode) -> None:
-    """Transfer a snapshot atomically. The rest of tests/sim covers interrupted transfers."""
-    source = leader.store.snapshot(GROUP)
-    packs = list(source.packs())
-    assert source.totals is not None
-    generation = node.store.reserve_generation(GROUP)
-    node.store.flush()
-    sink = node.store.receive(GROUP, generation)
-    for pack in packs:
-        sink.add(pack)
-    sink.finish(source.totals, source.applied)
-    applied = source.applied
-    base = LogBase(applied.index, applied.term, leader.cluster.configuration)
-    node.store.write([InstallSnapshot(GROUP, generation, base, applied.digest)])
-    node.replica.on_snapshot_installed(node.store.view(GROUP), applied.index)
+def _describe_node(number: int, *, witness: bool) -> cluster_pb2.Node:
+    return cluster_pb2.Node(
+        id=number,
+        name=f"n{number}",
+        address=format_address(number),
+        weight_milli=1000,
+        witness=witness,
+    )
+
+
+def _describe_state(node: SimulatedNode) -> str:
+    if not node.has_replica:
+        return f"n{node.number} has no replica" if node.up else f"n{node.number} is down"
+    status = node.runtime.host.status(GROUP)
+    damage = [each.cause for each in node.repairs.list_damage()]
+    return f"n{node.number}: {status}, voting: {node.is_voting}, applied: {node.applied} {damage}"

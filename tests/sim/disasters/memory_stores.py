@@ -8,17 +8,16 @@ rows, so the database can be quarantined, copied and reopened like a real one.
 from __future__ import annotations
 
 import tempfile
-from collections.abc import AsyncGenerator, Callable, Iterator
+from collections.abc import AsyncGenerator, Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Any
 from unittest import mock
 
 from tests.sim.disk import MemoryBackend
 
 from mailraft.node.engine import store
 from mailraft.node.engine.files import kept_store
-from mailraft.node.repair import copies, copy_reader, quarantine_release
+from mailraft.node.repair import copies, copy_reader
 
 MEMORY = Path("/dev/shm")
 _NAME = "rows"
@@ -65,11 +64,6 @@ async def _read(database: Path, *selection: str) -> AsyncGenerator[tuple[int, by
         yield each
 
 
-async def _run_inline(function: Callable[..., Any], /, *arguments: Any) -> Any:
-    """Call a function without a thread, whose timing no seed would control."""
-    return function(*arguments)
-
-
 @contextmanager
 def use_memory_stores() -> Iterator[Path]:
     """Yield a temporary directory for one history; stores opened meanwhile are held in memory."""
@@ -78,7 +72,6 @@ def use_memory_stores() -> Iterator[Path]:
     with (
         tempfile.TemporaryDirectory(prefix="mailraft-disasters-", dir=parent) as name,
         mock.patch.object(store, "RocksBackend", DirectoryMemoryBackend),
-        mock.patch.object(quarantine_release, "run_in_thread", _run_inline),
         mock.patch.object(kept_store, "RocksBackend", DirectoryMemoryBackend),
         mock.patch.object(copies, "_read", _read),
     ):

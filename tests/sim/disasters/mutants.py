@@ -10,7 +10,8 @@ from typing import Any
 from unittest import mock
 
 from tests.sim.disasters.histories import HistoryOutcome, draw_plan, run
-from tests.sim.disasters.history import DisasterHistory, ViolationKind
+from tests.sim.disasters.shard_model import ShardModel
+from tests.sim.disasters.violations import ViolationKind
 from tests.support.mutated import mutated
 
 from mailraft.accounts.copy.index import CopyIndex
@@ -26,6 +27,7 @@ from mailraft.node.mailstore import renumber
 from mailraft.node.repair.copies import KeptCopies, SurveyResult
 from mailraft.node.runtime.copy_space import CopySpace
 from mailraft.node.runtime.hosting import ReplicaManager
+from mailraft.node.runtime.loop import Runtime
 
 Patches = Callable[[], AbstractContextManager[None]]
 
@@ -61,7 +63,7 @@ def reuse_ids() -> Iterator[None]:
 @contextmanager
 def reuse_ids_unchecked() -> Iterator[None]:
     """Reuse IDs and disable the simulator's check for that, to expose the resulting bugs."""
-    with reuse_ids(), mock.patch.object(DisasterHistory, "remember"):
+    with reuse_ids(), mock.patch.object(ShardModel, "remember"):
         yield
 
 
@@ -178,7 +180,7 @@ MUTANTS = (
     ),
     DisasterMutant("IDs are reused", reuse_ids, ViolationKind.ID_REUSED, _RESTORE),
     DisasterMutant(
-        "a restore skips lost messages", match_by_number, ViolationKind.WRONG_RESTORE, _RESTORE
+        "a restore skips lost messages", match_by_number, ViolationKind.WRONG_RESTORE, _RESTORE[1:]
     ),
     DisasterMutant(
         "an incremental backup mixes histories",
@@ -241,7 +243,7 @@ def _witness_mutant(
 WITNESS_MUTANTS = (
     _witness_mutant(
         "a witness discards entries that a full replica lacks",
-        ViolationKind.LOST,
+        ViolationKind.STUCK,
         "lost disk",
         "node.consensus.raft",
         "return min(self.commit_index, *indexes)",
@@ -257,7 +259,7 @@ WITNESS_MUTANTS = (
     ),
     _witness_mutant(
         "the repair of a witness waits for it to apply entries",
-        ViolationKind.NOT_RECLAIMED,
+        ViolationKind.STUCK,
         "damaged store",
         "node.repair.quarantine_release",
         "0 if replica.is_witness else ",
@@ -352,6 +354,12 @@ REPAIR_MUTANTS = (
         ViolationKind.LOST,
         "quarantine_release",
         (" and await self._have_peers_verified(rebuilding)", ""),
+    ),
+    DisasterMutant(
+        "a repaired body is relied on before it is durable",
+        lambda: mock.patch.object(Runtime, "wait_durable", mock.AsyncMock()),
+        ViolationKind.NOT_SPARED,
+        ("scattered damage",),
     ),
     _repair_mutant(
         "no body is fetched from a quarantined store",

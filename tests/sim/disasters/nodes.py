@@ -1,135 +1,242 @@
-"""One node of the simulated cluster.
-
-It runs the production store, hosting, repair, recovery and backup code around a fake consensus
-layer, for which the simulation decides the leader and the commit index.
-"""
+"""One node of a simulated cluster: a NodeServer whose disk and network are simulated."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Mapping, Sequence
+from collections.abc import Callable
+from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, cast
+from typing import TYPE_CHECKING
 
-from mailraft.internal.v1 import recovery_service_pb2
-from mailraft.node.admin.backup import BackupService
-from mailraft.node.admin.packs import PackService
+from prometheus_client import CollectorRegistry
+from tests.sim.disasters.processes import SimulatedProcess
+from tests.sim.disasters.rpc import SimulatedServer
+
+from mailraft.cluster.control.map_follower import MapFollower
+from mailraft.cluster.control.topology import mapfile
+from mailraft.cluster.control.topology.maps import ClusterMaps
+from mailraft.common.background import BackgroundTask, OnFailure
 from mailraft.node.common.interfaces import (
-    ApplyWrite,
+    MAP_FILE,
+    AppendEntries,
     Configuration,
-    GroupId,
-    HardState,
-    Peer,
     ReplicaId,
-    SaveHardState,
     get_node_number,
 )
-from mailraft.node.common.throttle import BackgroundBudget
-from mailraft.node.consensus.messages import GroupStatus, ReleaseLog
-from mailraft.node.consensus.quorum_reads import ReplicaPosition
-from mailraft.node.engine.disk_space import DiskReserve
 from mailraft.node.engine.files import quarantine
 from mailraft.node.engine.groups import GroupState
-from mailraft.node.engine.options import StoreOptions
-from mailraft.node.recovery.service import RecoveryService
-from mailraft.node.recovery.witness_log import read_local_log
-from mailraft.node.repair.copies import KeptCopies
-from mailraft.node.repair.quarantine_release import COMPLETE_CHECKS
-from mailraft.node.repair.rebuild import open_store
-from mailraft.node.repair.repairs import RepairManager
-from mailraft.node.replica.changes import ReplicaChanges
-from mailraft.node.replica.shard import Leadership, Replica
-from mailraft.node.runtime.copy_space import CopySpace
-from mailraft.node.runtime.hosting import ReplicaManager
-from mailraft.node.runtime.loop import now_s
+from mailraft.node.replica.shard import Replica
+from mailraft.node.runtime.disk_thread import DiskThread
+from mailraft.node.server import NodeOptions, NodeServer
+from mailraft.wire.credentials import Insecure
 
 if TYPE_CHECKING:
     from tests.sim.disasters.cluster import SimulatedCluster
 
 GROUP = 1
-SILENT_S = 3600.0  # the reported time since the last leader contact if there is no leader
+# The other tasks concern RocksDB's files, indexes and splits, or are run by the steps of a history.
+RUNNING_TASKS = frozenset(
+    {
+        *("map", "snapshots", "partial snapshots", "digests", "clock", "shard clocks"),
+        *("repairs", "stopped replicas", "body repair", "verification"),
+        *("housekeeper", "witness disk"),
+    }
+)
+# A step skips hours or days, after which these would empty the log at once. So only some histories
+# run them, and the others keep old entries.
+RELEASING_TASKS = frozenset({"log expiry", "disk space of bodies"})
+
+
+class SlowDisk(DiskThread):
+    """Replaces the thread that flushes a node's store."""
+
+    def __init__(self, node: SimulatedNode, sync: Callable[[], int]) -> None:
+        self._node = node
+        self._sync = sync
+        self._waiting = []
+
+    def start_flush(self, on_done) -> None:
+        self._waiting.append(on_done)
+        if len(self._waiting) == 1:
+            delay_s = self._node.cluster.network.rng.choice((0.001, 0.002, 0.005, 0.03))
+            self._node.process.call_later(delay_s, self._finish)
+
+    def _finish(self) -> None:
+        waiting = self._waiting
+        self._waiting = []
+        sequence = self._sync()
+        for on_done in waiting:
+            on_done(sequence)
+
+    def close(self) -> None:
+        """Do nothing, because there is no thread."""
+
+
+class _Server(NodeServer):
+    def __init__(self, rpc: SimulatedServer, running: frozenset[str], **arguments) -> None:
+        self._running_names = running
+        self.tasks: dict[str, BackgroundTask] = {}
+        self._rpc = rpc
+        super().__init__(**arguments)
+
+    def _new_server(self) -> SimulatedServer:
+        return self._rpc
+
+    def start_task(self, task: BackgroundTask) -> None:
+        self.tasks[task.name] = task
+        if task.name in self._running_names:
+            # A retry would hide an error from the simulation.
+            super().start_task(replace(task, on_failure=OnFailure.STOP))
 
 
 class SimulatedNode:
-    """A simulated node. It serves once started, and its data directory survives crashes."""
+    """A host with its data directory, which survives crashes. `server` is its latest process."""
 
-    packs: PackService  # Only a node with a bucket has this service.
+    server: _Server
+    process: SimulatedProcess
 
     def __init__(self, cluster: SimulatedCluster, number: int, directory: Path) -> None:
-        self.cluster, self.number, self.directory = cluster, number, directory
+        self.cluster = cluster
+        self.number = number
+        self.directory = directory
         self.up = False
-        # The last (term, index) of the most recently quarantined log.
-        self.quarantined_log_end = (
-            0,
-            0,
-        )
-        self.commit = 0  # the highest commit index that this node knows of
-        # The replicas in the cluster map that this data directory has already seen.
-        self.adopted_replicas: set[ReplicaId] = set()
-        self.replicas: dict[GroupId, Replica] = {}
+        self.first_map = cluster.map
+        self.quarantined_log_end = 0, 0  # The last term and index of the log in quarantine.
+        self.process = SimulatedProcess(number)
 
     # ---- lifecycle -------------------------------------------------------------------------------
 
-    def start(self) -> None:
-        """Open the store and host the replicas in the same way as NodeServer.start."""
-        view: Any = FakeClusterView(self)
-        others: Any = self
-        self.copies = KeptCopies(self.directory)
-        self.store = open_store(self.directory, view, StoreOptions())
-        rebuilds = quarantine.read_reason(self.directory) is not None
-        self.copy_space = CopySpace(self.store, DiskReserve(), now_s)
-        runtime: Any = FakeRuntime(self)
-        self.replicas = runtime.replicas
-        self.hosting = ReplicaManager(view, runtime, rebuilds=rebuilds)
-        self.hosting.start()
-        self.repairs = RepairManager(
-            self.directory,
-            view,
-            runtime,
-            self.hosting,
-            others,
-            self.copies,
-            peers=FakeRepairPeers(self),
-            budget=BackgroundBudget(),
-            abort=lambda _: None,
-        )
-        self.store.on_damage(self.repairs.on_file_damage)
-        self.recovery = RecoveryService(
-            view, runtime, self.hosting, self.copies, "simulated", self._read_witness_log
-        )
-        self._create_backup_services(runtime)
-        self.commit = self.applied
+    async def start(self) -> None:
+        await self.process.reap()
+        self.process = SimulatedProcess(self.number)
+        await self.process.start_task(self._start())
         self.up = True
+        self.cluster.network.refresh()
 
-    def _create_backup_services(self, runtime: Any) -> None:
-        self.backup = BackupService(cast("Any", self.cluster), runtime, BackgroundBudget())
+    async def _start(self) -> None:
+        options = NodeOptions(
+            self.directory,
+            format_address(self.number),
+            Insecure(),
+            consensus=self.cluster.raft_settings,
+            registry=CollectorRegistry(),
+            search_index=False,
+        )
+        file = self.directory / MAP_FILE
+        saved = mapfile.load(file, sealed=True) if file.exists() else None
+        maps = ClusterMaps(saved or self.first_map, self.number, file=file, stored_map=saved)
+        await MapFollower(maps, Insecure(), on_exit=lambda _: None).catch_up()
+        self.rpc = SimulatedServer()
+        running = RUNNING_TASKS | RELEASING_TASKS if self.cluster.releases_logs else RUNNING_TASKS
+        self.server = _Server(self.rpc, running, options=options, maps=maps)
+        self.server.failed.add_done_callback(self._on_failed)
+        self.store = self.server._store
+        self.runtime = self.server._runtime
+        self.repairs = self.server._repairs
+        self._observe()
+        await self.server.start()
+        self.server.start_task(self.server.shard_clocks.declare_task())
+        assert self.server.tasks.keys() >= running, running - self.server.tasks.keys()
+
+    def _on_failed(self, failed: asyncio.Future[None]) -> None:
+        error = failed.exception()
+        if self.up and failed is self.server.failed:
+            self.cluster.network.fail(error)
+
+    def _observe(self) -> None:
+        """Tell the cluster's observer what this node stores and forces."""
+        write = self.store.write
+        force = self.server._hosting.force
+        begin_quarantine = self.repairs._quarantine.begin
+
+        def write_and_report(writes):
+            writes = list(writes)
+            result = write(writes)
+            for each in writes:
+                if isinstance(each, AppendEntries):
+                    self.cluster.observer.on_appended(self, each.entries)
+            return result
+
+        def force_and_report(group):
+            configuration = force(group)
+            self.cluster.observer.on_forced(self)
+            return configuration
+
+        async def begin_and_record(reason):
+            is_first = not self.has_quarantine
+            await begin_quarantine(reason)
+            if is_first:
+                self.quarantined_log_end = self.log_end
+
+        self.store.write = write_and_report
+        self.server._hosting.force = force_and_report
+        self.repairs._quarantine.begin = begin_and_record
 
     def crash(self) -> None:
-        """Simulate a power loss, which discards all unflushed writes."""
+        """Cut the power. The disk may have received some of the writes that were not flushed."""
         self.up = False
-        for replica in self.replicas.values():
-            replica.stop("the node is down")
+        self.process.kill()
+        self.runtime.timer.close()
+        disk = self.store._backend
+        rng = self.cluster.network.rng
+        if rng.random() < 0.3:
+            disk.flush_limit = rng.randint(disk._durable_sequence, disk.sequence)
+            disk.flush()
+        disk.close()
+        self.store._watermark.close()
+        self.cluster.network.refresh()
 
-    async def run_repairs(self) -> None:
-        """Run enough repair passes for the node to confirm that its replicas are intact."""
-        for _ in range(COMPLETE_CHECKS + 1):
-            await self.repairs.run_round()
+    async def run(self, work):
+        """Await a coroutine in this node's process."""
+        return await self.process.start_task(work)
 
-    def _read_witness_log(
-        self, request: recovery_service_pb2.ReadWitnessLogRequest
-    ) -> AsyncIterator[recovery_service_pb2.ReadWitnessLogResponse]:
-        witness = self.cluster.nodes[get_node_number(request.span.replica_id)]
-        return read_local_log(witness.store, request)
+    async def run_task(self, name: str) -> None:
+        """Run a background task until it has no more work."""
+        while await self.run(self.server.tasks[name].run_round()):
+            pass
+
+    def has_peer(self, number: int) -> bool:
+        return any(each.node == number for each in self.server.cluster.peers())
+
+    @property
+    def has_quarantine(self) -> bool:
+        return quarantine.read_reason(self.directory) is not None
 
     # ---- the node's replica ----------------------------------------------------------------------
 
     @property
     def replica(self) -> Replica:
-        return self.replicas[GROUP]
+        return self.runtime.replicas[GROUP]
 
     @property
-    def is_witness(self) -> bool:
-        return GROUP in self.replicas and self.replica.is_witness
+    def member_id(self) -> ReplicaId:
+        """The ID of the replica that the newest map places on this node, or 0."""
+        configuration = self.cluster.configuration
+        members = (*configuration.voters, *configuration.learners)
+        return next((each for each in members if get_node_number(each) == self.number), 0)
+
+    @property
+    def has_replica(self) -> bool:
+        """Whether the node is up, and runs a replica, which may be that of a former member."""
+        return self.up and GROUP in self.runtime.replicas and not self.replica.stopped
+
+    @property
+    def serves(self) -> bool:
+        """Whether the node runs the replica that the newest map places on it."""
+        return self.has_replica and self.replica.replica == self.member_id
+
+    @property
+    def is_voting(self) -> bool:
+        """Whether the replica is running and not rejoining, so it votes and counts for commits."""
+        return self.serves and not self.state.metadata.rejoining
+
+    @property
+    def configuration(self) -> Configuration:
+        return self.runtime.host.configuration(GROUP)
+
+    @property
+    def commit(self) -> int:
+        return self.runtime.host.status(GROUP).commit_index
 
     @property
     def applied(self) -> int:
@@ -142,16 +249,6 @@ class SimulatedNode:
         return self.term_at(last) or 0, last
 
     @property
-    def serves(self) -> bool:
-        """Whether the node is up and its replica is running."""
-        return self.up and GROUP in self.replicas and not self.replica.stopped
-
-    @property
-    def is_voting(self) -> bool:
-        """Whether the replica is running and not rejoining, so it votes and counts for commits."""
-        return self.serves and not self.state.metadata.rejoining
-
-    @property
     def state(self) -> GroupState:
         """The store's cached group state. Unlike load(), this does not read and verify the log."""
         return self.store._state(GROUP)
@@ -160,229 +257,7 @@ class SimulatedNode:
         base = self.state.metadata.base
         return base.term if index == base.index else self.store.log(GROUP).term(index)
 
-    def follow(self, term: int, leader: SimulatedNode) -> None:
-        """Enter `term` under the given leader."""
-        if self.state.hard_state.term < term:
-            vote = leader.replica.replica if self.is_voting else 0
-            self.store.write([SaveHardState(GROUP, HardState(term, vote))])
-        leading = leader is self
-        self.replica.set_leadership(Leadership(leader.replica.replica, term, leading))
 
-    def apply(self, upto: int) -> None:
-        """Apply the committed entries up to `upto`, as the runtime does."""
-        self.commit = max(self.commit, upto)
-        while self.applied < upto and not self.is_witness:
-            for entry in self.store.log(GROUP).entries(self.applied + 1, upto, 1 << 20):
-                result = self.replica.machine.apply(self.replica.view, entry)
-                write = ApplyWrite(GROUP, entry.index, entry.term, result.effects)
-                self.store.write([write])
-                self.replica.on_applied(entry, result)
-                self.cluster.notify_applied(self, entry)
-
-    # ---- the DigestExchange interface ------------------------------------------------------------
-
-    def is_served(self, _group: GroupId) -> bool:
-        return self.cluster.leader is not None
-
-    def are_bodies_missing(self, _group: GroupId) -> bool:
-        return False
-
-    async def run_round(self) -> None:
-        """Do nothing, because the simulation queries the other replicas directly."""
-
-    def list_serving_peers(self, _group: GroupId) -> frozenset[ReplicaId]:
-        return frozenset(
-            each.replica.replica
-            for each in self.cluster.members()
-            if each is not self and each.serves
-        )
-
-
-class FakeRepairPeers:
-    """Passes a node's repair requests to the other nodes that it can reach."""
-
-    def __init__(self, node: SimulatedNode) -> None:
-        self._node = node
-
-    def list_nodes(self) -> list[int]:
-        return [each for each in self._node.cluster.nodes if each != self._node.number]
-
-    async def read_bodies(self, node, group, positions, _timeout_s):
-        peer = await self._reach(node)
-        return peer and await peer.repairs.body_finder.find(group, positions)
-
-    async def request_rebuild(self, node, groups):
-        peer = await self._reach(node)
-        response = peer and peer.repairs.answer(self._node.number, groups)
-        await self._delay()
-        return response
-
-    async def _reach(self, number: int) -> SimulatedNode | None:
-        await self._delay()
-        cluster = self._node.cluster
-        peer = cluster.nodes.get(number)
-        is_cut_off = not cluster.unreachable.isdisjoint((number, self._node.number))
-        return peer if peer is not None and peer.up and not is_cut_off else None
-
-    async def _delay(self) -> None:
-        for _ in range(self._node.cluster.rng.randrange(4)):
-            await asyncio.sleep(0)
-
-
-class FakeClusterView:
-    """A fake ClusterView in which all nodes see each cluster map change at the same time."""
-
-    def __init__(self, node: SimulatedNode) -> None:
-        self._node = node
-        self.cluster_id, self.node = node.cluster.id, node.number
-
-    @property
-    def epoch(self) -> int:
-        return self._node.cluster.epoch
-
-    @property
-    def feature_level(self) -> int:
-        return self._node.cluster.map().feature_level
-
-    def peers(self) -> Sequence[Peer]:
-        return ()
-
-    def groups(self) -> Sequence[tuple[GroupId, Configuration]]:
-        configuration = self._node.cluster.configuration
-        is_member = any(get_node_number(each) == self.node for each in configuration.voters)
-        return [(GROUP, configuration)] if is_member else []
-
-    def configuration_version(self, _group: GroupId) -> int:
-        return self._node.cluster.configuration.version
-
-    def members(self, _group: GroupId) -> Configuration | None:
-        return self._node.cluster.configuration
-
-    def list_children(self, group: int) -> dict[int, int]:
-        return {}
-
-    def is_split_off(self, group: int) -> bool:
-        return False
-
-    def is_new(self, replica: ReplicaId) -> bool:
-        return replica not in self._node.adopted_replicas
-
-    def is_saved_map_intact(self) -> bool:
-        return True
-
-    needs_saving = False
-
-    def rewrite_saved_map(self) -> None:
-        """Do nothing, because this view has no file."""
-
-    def save_adopted(self) -> None:
-        """Do nothing, because this view has no file."""
-
-    def mark_adopted(self) -> None:
-        for _, configuration in self.groups():
-            self._node.adopted_replicas.update(configuration.voters)
-
-
-class FakeRaftHost:
-    """A fake Raft host that answers from the store and from the simulation's decisions."""
-
-    def __init__(self, node: SimulatedNode) -> None:
-        self._node = node
-        self._running_groups: set[GroupId] = set()
-
-    def add_group(self, _now: float, group: GroupId, *_: object, **_options: bool) -> None:
-        self._running_groups.add(group)
-        self._node.commit = min(self._node.commit, self._node.state.last_index)
-
-    def hold_log(self, group: int, *, is_held: bool) -> None:
-        """Do nothing, because the simulated shard is never split."""
-
-    def remove_group(self, group: GroupId) -> None:
-        self._running_groups.discard(group)
-
-    def forget_group(self, group: GroupId) -> None:
-        self.remove_group(group)
-
-    def status(self, group: GroupId) -> GroupStatus | None:
-        if group not in self._running_groups:
-            return None
-        node, stored = self._node, self._node.store.load(group)
-        leader = node.cluster.leader
-        return GroupStatus(
-            group,
-            stored.replica,
-            leader.replica.replica if leader is not None else 0,
-            stored.hard_state.term,
-            leader is node,
-            node.commit,
-            stored.last_index,
-        )
-
-    def configuration(self, group: GroupId) -> Configuration | None:
-        if group not in self._running_groups:
-            return None
-        stored = self._node.store.load(group)
-        newest = stored.configurations[-1][1] if stored.configurations else None
-        return newest or stored.base.configuration
-
-    def position(self, group: GroupId, applied_index: int) -> ReplicaPosition | None:
-        configuration = self.configuration(group)
-        if configuration is None:
-            return None
-        stored = self._node.store.load(group)
-        return ReplicaPosition(
-            stored.replica,
-            applied_index,
-            stored.last_index,
-            configuration.version,
-            configuration.voters,
-            stored.rejoining,
-        )
-
-    def log_end(self, group: GroupId) -> tuple[int, int]:
-        return self._node.log_end if group in self._running_groups else (0, 0)
-
-    def leader_heard_s(self, _group: GroupId) -> float:
-        return now_s() - (SILENT_S if self._node.cluster.leader is None else 0.0)
-
-    def in_contact(self, _group: GroupId) -> frozenset[ReplicaId]:
-        return self._node.cluster.list_voters_in_contact(self._node)
-
-    def match_indexes(self, _group: GroupId) -> Mapping[ReplicaId, int]:
-        return self._node.cluster.get_match_indexes(self._node)
-
-
-class FakeRuntime:
-    """A fake Runtime that performs all requested work immediately."""
-
-    def __init__(self, node: SimulatedNode) -> None:
-        self._node = node
-        self.store, self.host = node.store, FakeRaftHost(node)
-        self.copy_space = node.copy_space
-        self.replicas: dict[GroupId, Replica] = {}
-        self.changes = ReplicaChanges()
-        self.observe_command = lambda *_: None
-        self.unreadable_replicas: dict[GroupId, str] = {}
-
-    def list_stalled(self) -> dict[GroupId, str]:
-        return {}
-
-    async def transfer(self, _group: GroupId, *, deadline_s: float) -> bool:
-        """Keep the leadership, because the simulation holds the elections."""
-        return False
-
-    def submit(self, event: ReleaseLog) -> None:
-        """Keep the log, because the simulation decides when it is compacted."""
-        assert isinstance(event, ReleaseLog)
-
-    def notify_pending(self, _group: GroupId) -> None:
-        self._node.cluster.process_requests(self._node)
-
-    def watch_durability(self, _group: GroupId) -> None:
-        """Do nothing, because no simulated write waits for more than a majority."""
-
-    async def run_between_steps(self, work: Any) -> None:
-        work()
-
-    async def wait_durable(self) -> None:
-        self._node.store.flush()
+def format_address(number: int) -> str:
+    """Return the address of a node, at which no real socket is ever opened."""
+    return f"127.0.0.1:{number}"

@@ -55,7 +55,7 @@ def test_cold_mail_survives_a_faulty_bucket(witness: bool) -> None:
         outcome = run(draw_plan(seed, witness=witness, bucket=True))
         if outcome.fault is not None:
             pytest.fail(format_failure(shrink(outcome)))
-        counts.update(outcome.counts.cold)
+        counts.update(outcome.counts.details)
     for name in ("bodies moved", "bodies repacked", "deletions of packs", "time-outs"):
         assert counts[name], name
 

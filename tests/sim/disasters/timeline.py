@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 
-from tests.sim.disasters.account_model import AccountModel
+from tests.sim.disasters.account_model import AccountModel, get_user
 
 Accounts = Mapping[str, AccountModel]
 
@@ -33,31 +33,27 @@ class ShardTimeline:
     def add(self, moment: ShardMoment) -> None:
         self.histories[-1].append(moment)
 
-    def get_at_log_end(self, term: int, index: int) -> ShardMoment:
-        """Return the last state of the newest history that a log with this end contains.
-
-        The log of a deposed leader lacks the entries of later terms, whatever their indexes.
-        """
-        return [e for e in self.histories[-1] if e.index <= index and e.term <= term][-1]
-
     def branch_after(self, moment: ShardMoment) -> None:
         history = self.histories[-1]
         self.histories.append(history[: history.index(moment) + 1])
 
-    def is_in_newest_history(self, moment: ShardMoment) -> bool:
-        """Return whether a state arose after the last forced recovery, if there was any."""
-        forced = len(self.histories[-2]) if len(self.histories) > 1 else 0
-        return moment in self.histories[-1] and (not forced or moment not in self.histories[-2])
+    def has_had(self, name: str) -> bool:
+        """Return whether an account or an alias has ever existed in the newest history."""
+        return any(name in each.accounts for each in self.histories[-1])
 
     def iter_previous_history(self, moment: ShardMoment) -> Iterator[ShardMoment]:
         """Yield `moment` and all later states of the history before the last forced recovery."""
         history = self.histories[-2]
         yield from history[history.index(moment) :]
 
-    def collect_all_messages(self, account: str) -> set[int]:
-        """Return the numbers of all messages that the account ever had in the newest history."""
-        contents = [each.accounts.get(account) for each in self.histories[-1]]
-        return {number for each in contents if each is not None for number in each.messages}
+    def list_versions(self, account: str) -> list[AccountModel]:
+        """Return every state that a user's account has had in the newest history."""
+        return [
+            contents
+            for moment in self.histories[-1]
+            for name, contents in moment.accounts.items()
+            if get_user(name) == get_user(account)
+        ]
 
     def since(self, moment: ShardMoment) -> Iterator[ShardMoment]:
         """Yield `moment` and all later states of every history that contains it."""

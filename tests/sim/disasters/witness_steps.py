@@ -6,26 +6,26 @@ from collections.abc import Mapping
 from random import Random
 from typing import Final
 
-from tests.sim.disasters import steps
-from tests.sim.disasters.history import DisasterHistory, GuaranteeViolation, ViolationKind
+from tests.sim.disasters import client_steps, fault_steps, recovery_steps
+from tests.sim.disasters.history import DisasterHistory, StepFunction
 from tests.sim.disasters.nodes import GROUP, SimulatedNode
-from tests.sim.disasters.product import has_quarantined_copy
+from tests.sim.disasters.violations import GuaranteeViolation, ViolationKind
 
+from mailraft.node.common.interfaces import is_witness
 from mailraft.node.engine import keys
 
 
 async def start_outage(history: DisasterHistory, rng: Random) -> bool:
     """Let a full follower miss some writes, so that the witness holds their second copy."""
     cluster = history.cluster
-    followers = [each for each in cluster.list_full_members() if each is not cluster.leader]
-    if not cluster.serves or not followers:
+    if not await cluster.settle() or not cluster.list_followers():
         return False
-    absent = rng.choice(followers)
-    cluster.unreachable = {absent.number}
-    history.log(f"n{absent.number} is unreachable")
-    await _run_clients(history, rng)
+    absent = rng.choice(cluster.list_followers())
+    cluster.isolate([absent])
+    history.log(f"n{absent.number} is cut off")
+    await client_steps.run_some(history, rng)
     if rng.random() < 0.5:
-        await steps.compact_logs(history, rng)
+        await fault_steps.compact_logs(history, rng)
     return True
 
 
@@ -34,11 +34,9 @@ async def lose_disk(history: DisasterHistory, rng: Random) -> bool:
     node = await _choose_node_to_lose(history, rng)
     if node is None:
         return False
-    history.cluster.erase(node)
+    await history.cluster.erase(node)
     history.log(f"n{node.number} starts with an empty disk")
-    _require_leader(history)
-    if rng.random() < 0.7:
-        await steps.refill(history, rng)
+    await _require_leader(history)
     return True
 
 
@@ -47,26 +45,26 @@ async def replace_node(history: DisasterHistory, rng: Random) -> bool:
 
     The new node is a witness unless the shard still has one.
     """
-    cluster, node = history.cluster, await _choose_node_to_lose(history, rng)
+    cluster = history.cluster
+    node = await _choose_node_to_lose(history, rng)
     if node is None:
         return False
     cluster.lose([node])
     history.log(f"n{node.number} is permanently lost")
-    _require_leader(history)
-    await _run_clients(history, rng)
+    await _require_leader(history)
+    await client_steps.run_some(history, rng)
     needs_witness = len(cluster.list_full_members()) == len(cluster.members())
-    new = cluster.replace(node, witness=needs_witness)
+    new = await cluster.replace(node.number, witness=needs_witness)
     history.log(f"n{new.number}{', a witness,' if needs_witness else ''} replaces n{node.number}")
     return True
 
 
 async def promote(history: DisasterHistory, _rng: Random) -> bool:
     """Replace the witness with a full replica on the same node."""
-    cluster = history.cluster
-    witnesses = [each for each in cluster.members() if each.up and each.is_witness]
-    if not witnesses or cluster.unreachable or not await steps.is_intact(history):
+    witnesses = [each for each in history.cluster.members() if is_witness(each.member_id)]
+    if not witnesses or not await fault_steps.make_intact(history):
         return False
-    cluster.promote(witnesses[0])
+    await history.cluster.promote(witnesses[0])
     history.log(f"n{witnesses[0].number} is promoted")
     return True
 
@@ -78,69 +76,63 @@ async def lose_node_during_repair(history: DisasterHistory, rng: Random) -> bool
     not always a partly rebuilt replica.
     """
     cluster = history.cluster
-    await steps.heal_all(history, rng)
-    if not await steps.is_intact(history):
+    if not await fault_steps.make_intact(history):
         return False
-    follower = rng.choice([e for e in cluster.list_full_members() if e is not cluster.leader])
-    await rng.choice((steps.corrupt_store, steps.corrupt_replica, _erase))(history, rng, follower)
-    if cluster.leader is None:
+    follower = rng.choice(cluster.list_followers())
+    damage = rng.choice((fault_steps.corrupt_store, fault_steps.corrupt_replica, _erase))
+    await damage(history, rng, follower)
+    if not await cluster.settle():
         raise GuaranteeViolation(ViolationKind.LOST, "a damaged follower has stopped the shard")
-    await _run_clients(history, rng)
-    if not follower.is_voting and len(cluster.list_full_members()) == 2:
-        await steps.destroy_and_recover(history, [cluster.leader], rng)
+    await client_steps.run_some(history, rng)
+    is_rebuilding = not follower.is_voting and follower.number in cluster.unreachable
+    if is_rebuilding and len(cluster.list_full_members()) == 2:
+        others = [each for each in cluster.list_full_members() if each is not follower]
+        await recovery_steps.destroy_and_recover(history, others, rng)
     return True
 
 
 async def _erase(history: DisasterHistory, rng: Random, node: SimulatedNode) -> bool:
     """Restart a follower with an empty disk, and send it a part of the log."""
-    history.cluster.erase(node)
-    history.cluster.refill(node, rng.random())
-    history.log(f"n{node.number} has lost its disk, and has reached index {node.log_end[1]} again")
+    await history.cluster.erase(node)
+    history.log(f"n{node.number} starts with an empty disk")
+    await history.cluster.wait_until(lambda: node.serves, "an empty replica")
+    await fault_steps.interrupt_rebuild(history, node, rng)
     return True
 
 
-async def _run_clients(history: DisasterHistory, rng: Random) -> None:
-    for name in rng.choices(steps.CLIENT_NAMES, k=rng.randrange(1, 6)):
-        await steps.run_step(history, name, rng)
-        await history.poll()
-
-
 async def _choose_node_to_lose(history: DisasterHistory, rng: Random) -> SimulatedNode | None:
-    """Choose the only node that fails permanently, or return None if another one has failed."""
-    if not await steps.is_intact(history):
+    """Choose the only node that fails permanently, or return None if no node can be spared."""
+    if not await fault_steps.make_intact(history):
         return None
     if rng.random() < 0.6:
         await start_outage(history, rng)
     return rng.choice(history.cluster.members())
 
 
-def _require_leader(history: DisasterHistory) -> None:
+async def _require_leader(history: DisasterHistory) -> None:
     """Reconnect the two remaining nodes, which must be able to continue without the third."""
-    history.cluster.unreachable.clear()
-    history.elect()
-    if history.cluster.leader is None:
+    history.cluster.isolate(())
+    if not await history.cluster.settle():
         raise GuaranteeViolation(ViolationKind.LOST, "no full replica can be brought up to date")
 
 
-def check_disks_are_reclaimed(history: DisasterHistory) -> None:
-    """Check that every repair has finished, and that the witness has discarded its whole log."""
-    # These rounds stand for heartbeats. The first reports the full voters' progress to the leader,
-    # and the second reports it to the witness.
-    for _ in range(2):
-        history.cluster.replicate_to_all()
+async def check_disks_are_reclaimed(history: DisasterHistory) -> None:
+    """Check that the witness discards its whole log, once all members are level."""
     for node in history.cluster.members():
-        base, last = node.store.log_range(GROUP)
-        bodies = len(list(node.store._backend.scan(keys.BODY, b"", b"\xff" * 32)))
-        if has_quarantined_copy(node):
-            problem = "its quarantined copy"
-        elif node.is_witness and (base < last or bodies):
-            problem = f"{last - base} entries and {bodies} bodies"
-        else:
-            continue
-        raise GuaranteeViolation(ViolationKind.NOT_RECLAIMED, f"n{node.number} keeps {problem}")
+        if is_witness(node.member_id):
+            await history.cluster.wait_until(
+                lambda node=node: not _count_kept_rows(node),
+                f"the discarding of the log of n{node.number}",
+                kind=ViolationKind.NOT_RECLAIMED,
+            )
 
 
-EVENTS: Final[Mapping[str, steps.StepFunction]] = {
+def _count_kept_rows(node: SimulatedNode) -> int:
+    base, last = node.store.log_range(GROUP)
+    return last - base + len(node.store._backend.live[keys.BODY].values)
+
+
+EVENTS: Final[Mapping[str, StepFunction]] = {
     "outage": start_outage,
     "lost disk": lose_disk,
     "replacement": replace_node,

@@ -14,7 +14,7 @@ from unittest import mock
 
 from tests.sim.disasters.memory_stores import use_memory_stores
 from tests.sim.splits.cluster import SplitCluster, read_wall_ms
-from tests.sim.splits.virtual_time import open_virtual_runner
+from tests.sim.virtual_time import open_virtual_runner
 
 from backed_up_shard import delivery
 from mailraft.cluster.ops import recovery

@@ -6,7 +6,7 @@ from functools import partial
 from types import SimpleNamespace
 
 import pytest
-from tests.sim.splits.virtual_time import open_virtual_runner
+from tests.sim.virtual_time import open_virtual_runner
 
 from mailraft.node.common import throttle as throttling
 from mailraft.node.common.throttle import (

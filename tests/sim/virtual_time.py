@@ -9,6 +9,8 @@ from contextlib import contextmanager
 from unittest import mock
 
 from mailraft.node.engine.files.watermark import FileWatermark
+from mailraft.router.core.balancer import Balancer
+from mailraft.wire.caches import BudgetedTtlCache
 
 ITERATION_S = 0.00002  # Time also passes while tasks only yield to each other.
 
@@ -32,6 +34,10 @@ class _VirtualLoop(asyncio.SelectorEventLoop):
     def time(self, _clock_id=None):
         return self._clock.now_s
 
+    def skip(self, duration_s):
+        """Let time pass without running anything."""
+        self._clock.now_s += duration_s
+
     def run_in_executor(self, _executor, function, *arguments):
         async def run():
             return function(*arguments)
@@ -46,8 +52,10 @@ def open_virtual_runner():
     with (
         mock.patch.object(time, "monotonic", loop.time),
         mock.patch.object(time, "clock_gettime", loop.time),
-        # This default was bound to the real clock when the module was imported.
+        # These defaults were bound to the real clock when their modules were imported.
         mock.patch.dict(FileWatermark.__init__.__kwdefaults__, clock=loop.time),
+        mock.patch.dict(Balancer.__init__.__kwdefaults__, now=loop.time),
+        mock.patch.dict(BudgetedTtlCache.__init__.__kwdefaults__, now=loop.time),
         asyncio.Runner(loop_factory=lambda: loop) as runner,
     ):
         yield runner
