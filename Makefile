@@ -76,18 +76,17 @@ demo: $(DEMO_VENV) ## start a cluster, deliver mail and kill a node (CORPUS=dire
 # Only the command line sets SUITE. The inner make clears it, because some suites run `make test`.
 SUITE :=
 SUITE_TARGET = $(filter $(SUITE) test-$(SUITE),$(COMMIT_SUITES) $(NIGHTLY_SUITES) $(RELEASE_SUITES) \
-	$(SUITES_WITH_VARIANTS) test-commit test-nightly test-release test-slice test-ci test-all)
+	$(SUITES_WITH_VARIANTS) test-commit test-nightly test-release test-slice test-ci test-all slow-changed)
 reject_unused = $(if $($(1)),$(if $(filter $(SUITE),$(SUITES_WITH_$(1))),,\
 	$(error "$(SUITE)" does not take $(1); these suites do: $(SUITES_WITH_$(1)))))
 
 .PHONY: test
-test: $(VENV) ## run the quick tests (three minutes on two cores; needs no root), or SUITE=name
+test: $(VENV) ## run the quick tests of every package (two minutes on two cores; needs no root), or SUITE=name
 	$(if $(PATHS),$(error `make test` does not take PATHS; run $(BIN)/pytest $(PATHS)))
 ifeq ($(SUITE),)
 	@$(PYTEST) $(QUICK_TESTS) $(IN_PARALLEL)
 else ifeq ($(words $(SUITE)) $(words $(SUITE_TARGET)),1 1)
 	$(call reject_unused,PART)
-	$(call reject_unused,TURN)
 	@exec $(MAKE) $(SUITE_TARGET) SUITE=
 else
 	$(error unknown suite "$(SUITE)"; `make suites` lists the names)
@@ -124,9 +123,10 @@ mutate: $(VENV) ## list the faults in your changed lines that no test catches (S
 test-map: $(VENV) ## record what the new and edited tests execute (PATHS=tests for all of them)
 	@exec $(BIN)/python -m tools.impact record --workers $(WORKERS) $(PATHS)
 
+# 1.0.0 had this name for a complete recording.
 .PHONY: test-costs
-test-costs: $(VENV) ## choose the tests of `make test` by what they execute and cost (PATHS=test files)
-	@$(PYTEST) -m 'not nightly' $(or $(PATHS),$(IN_PROCESS_TESTS)) --record-costs $(IN_PARALLEL)
+test-costs:
+	@exec $(MAKE) test-map PATHS="$(or $(PATHS),tests)"
 
 .PHONY: coverage
 coverage: $(VENV) ## run the tests and report the lines that they do not cover

@@ -24,9 +24,6 @@ QUICK_CLUSTER_TEST := tests/system/cluster/test_gateway.py::test_lmtp_deliveries
 QUICK_TESTS := -m quick $(QUICK_CLUSTER_TEST) $(IN_PROCESS_TESTS)
 # The tests of a file stay on one worker, so that they run in the same order and share fixtures.
 IN_PARALLEL = --numprocesses $(WORKERS) --dist loadfile
-# Only CI sets this seed, which draws the long tests that have their turn.
-TURN :=
-IN_TURNS = $(if $(TURN),--turn=$(TURN))
 # Each of these belongs to a nightly suite, so `smoke` omits them if WITH_NIGHTLY_SUITES is set.
 SMOKE_TESTS := \
 	tests/system/cluster/test_plain_callers.py::test_every_server_serves_every_account \

@@ -5,18 +5,17 @@ import gc
 import os
 import re
 import signal
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from unittest import mock
 
 import pytest
 import typer
 from hypothesis.internal.conjecture import providers
+from tools.impact import execution_map, inventory
 
 import native_comparison
 import quick_start
-import recorded_costs
 import repeated_timeouts
-from long_test_turns import LongTestTurns
 from mailraft.node.services import reparse
 from mailraft.wire import feature_levels
 from suite_parts import SuitePart
@@ -25,8 +24,11 @@ from suite_parts import SuitePart
 os.environ.setdefault(feature_levels.OPEN_LEVEL_VARIABLE, "1")
 
 MODELS = re.compile(r"tests/(sim|contract)/(?!security/)")
-# Beside the processes of another suite's cluster, a test may get only this share of a core.
-CORE_SHARE_MIN = 0.1
+# `make test` runs the tests up to the first duration, and the quickest of a file up to the second.
+QUICK_MS = 90
+QUICKEST_OF_FILE_MS = 500
+# On a slow machine, beside another suite's cluster, a test may run at this share of its speed.
+SPEED_SHARE_MIN = 0.04
 
 
 @pytest.fixture(autouse=True, scope="session")
@@ -70,14 +72,8 @@ def hide_the_default_cluster(tmp_path_factory: pytest.TempPathFactory):
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    """Add the options that the Makefile uses."""
+    """Add the option that the Makefile uses."""
     parser.addoption("--part", help="run only one part of the selected tests, such as 2/5")
-    parser.addoption("--turn", type=int, help="run only the long tests that this seed draws")
-    parser.addoption(
-        "--record-costs",
-        action="store_true",
-        help="update tests/data/costs.txt, by which `make test` chooses its tests",
-    )
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -88,41 +84,42 @@ def pytest_configure(config: pytest.Config) -> None:
     config.pluginmanager.register(repeated_timeouts)
     if part := config.getoption("part"):
         config.pluginmanager.register(SuitePart.parse(part))
-    if (seed := config.getoption("turn")) is not None:
-        config.pluginmanager.register(LongTestTurns(seed))
-    if config.getoption("record_costs"):
-        import cost_recording  # noqa: PLC0415  # Other runs need not import coverage.py.
-
-        config.pluginmanager.register(cost_recording.LineTracer())
-        config.pluginmanager.register(cost_recording.CostMeter())
-        if not hasattr(config, "workerinput"):
-            recorder = cost_recording.CostRecorder(is_complete="tests/unit" in config.args)
-            config.pluginmanager.register(recorder)
     # Some tests press Ctrl-C. A shell ignores SIGINT in background jobs, and children inherit that.
     if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
         signal.signal(signal.SIGINT, signal.default_int_handler)
 
 
 @pytest.hookimpl(tryfirst=True)
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Mark the quick and the nightly tests, before pytest selects tests by their markers."""
-    records = recorded_costs.read_records()
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    """Add the markers that decide the suite of a test, before pytest selects tests by them."""
+    durations_by_file = execution_map.read_durations_ms(config.rootpath / execution_map.MAP)
     for item in items:
-        is_slow = item.get_closest_marker("slow") is not None
-        if recorded_costs.is_quick(item.nodeid, is_slow, records):
-            item.add_marker("quick")
-        elif is_slow and MODELS.match(item.nodeid):
+        test = inventory.name_test(item.nodeid)
+        durations_ms = durations_by_file.get(inventory.get_file(test), {})
+        # A new test counts as quick, so that it is not left out before it has been measured.
+        duration_ms = durations_ms.get(execution_map.compute_id(test), 0)
+        if item.get_closest_marker("slow") is None:
+            if _is_quick(duration_ms, durations_ms.values()):
+                item.add_marker("quick")
+        elif MODELS.match(test):
             item.add_marker("nightly")
-        record = records.get(recorded_costs.name_function(item.nodeid))
-        if record and item.get_closest_marker("timeout") is None:
-            _extend_timeout(item, record.cost_ms / 1000)
+        if test.startswith(inventory.ACCESS_CONTROL):
+            item.add_marker("every_commit")
+        if duration_ms and item.get_closest_marker("timeout") is None:
+            _extend_timeout(item, duration_ms / 1000)
 
 
-def _extend_timeout(item: pytest.Item, cost_s: float) -> None:
+def _is_quick(duration_ms: int, durations_of_file_ms: Iterable[int]) -> bool:
+    if duration_ms <= QUICK_MS:
+        return True
+    return duration_ms <= QUICKEST_OF_FILE_MS and duration_ms == min(durations_of_file_ms)
+
+
+def _extend_timeout(item: pytest.Item, duration_s: float) -> None:
     """Keep a test that computes for a long time from being taken for one that hangs."""
     if item.config.getoption("timeout") is None:
         default_s = float(item.config.getini("timeout"))
-        item.add_marker(pytest.mark.timeout(default_s + cost_s / CORE_SHARE_MIN))
+        item.add_marker(pytest.mark.timeout(default_s + duration_s / SPEED_SHARE_MIN))
 
 
 @pytest.hookimpl(wrapper=True)

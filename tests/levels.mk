@@ -13,10 +13,15 @@ run_suites = failed=; report=; for suite in $(1); do \
 		report="$$report$$(printf '%6d s  %s  %s' $$(($$(date +%s) - started)) $$result $$suite)\n"; \
 	done; printf '%b' "$$report"; [ -z "$$failed" ] || { echo "failed:$$failed" >&2; exit 1; }
 
-# test-ci runs the other two at once, but only some of the longest unit tests.
+# test-ci runs the other two at once. Of `slow-units`, it runs one part and `slow-changed`.
 .PHONY: test-commit test-slice test-ci
 test-commit test-slice test-ci: test-%: $(VENV)
 	@exec $(BIN)/python -m tools.suites $* --seed $(SLICE_NUMBER) $(if $(JOBS),--jobs $(JOBS))
+
+.PHONY: slow-changed
+slow-changed: $(VENV)
+	@exec $(BIN)/python -m tools.impact recent --workers $(WORKERS) $(call option,since,SINCE) \
+		$(call option,limit,LIMIT)
 
 .PHONY: slice-packages
 slice-packages:

@@ -4,7 +4,6 @@ COMMIT_SUITES := lint test costly slow-units smoke interop logins
 NIGHTLY_SUITES := slow-models slow-cluster cluster faults overload quorum witness-faults neighbours memory-budget hosted-domains runbooks alerts doctor setup load-test upgrade cold-storage backup mail-clients idle-connections rspamd staged-migration migration roundtrip real-mail fetch-responses thread-orders web-pages web-sso site-search extras examples go-example notifications lowest-versions newest-versions newest-python mutants contract-mutants cold-mutants new-seeds sim disasters split-sim cold-splits lost-disk-sim quorum-sim control-sim migration-model readers query-model account-model admin-races imap-model sharing-model jmap-model imap-dovecot acl-dovecot grpc-soak long-links read-your-writes domain-rename sieve-faults send-faults search-index sieve-dovecot damage-sweep hostile fuzz fuzz-native schemathesis
 RELEASE_SUITES := hosts dovecot-round-trip image kubernetes ceph object-lock imaptest acl-james sieve-suite sieve-distributions
 SUITES_WITH_PART := costly slow-units smoke interop logins slow-models slow-cluster cluster faults overload quorum witness-faults neighbours memory-budget hosted-domains runbooks alerts doctor setup load-test upgrade cold-storage backup mail-clients idle-connections rspamd staged-migration migration roundtrip real-mail fetch-responses thread-orders web-pages web-sso site-search extras examples go-example notifications long-links hostile fuzz fuzz-native schemathesis hosts dovecot-round-trip image kubernetes ceph object-lock imaptest
-SUITES_WITH_TURN := costly slow-units
 SUITES_WITH_VARIANTS := clusters operations peers corpus browser mutations simulations models workloads fuzzers containers buckets
 
 .PHONY: clusters
@@ -57,11 +56,11 @@ buckets: $(VENV)
 
 .PHONY: costly
 costly: $(VENV)
-	@$(PYTEST) -m 'not quick and not slow' $(IN_PROCESS_TESTS) $(IN_PARALLEL) $(IN_TURNS)
+	@$(PYTEST) -m 'not quick and (not slow or every_commit)' $(IN_PROCESS_TESTS) $(IN_PARALLEL)
 
 .PHONY: slow-units
 slow-units: $(VENV)
-	@$(PYTEST) -m 'slow and not quick' tests/unit tests/golden tests/contract/security --ignore tests/unit/project/test_tidy.py $(IN_PARALLEL) $(IN_TURNS)
+	@$(PYTEST) -m 'slow and not every_commit' tests/unit tests/golden --ignore tests/unit/project/test_tidy.py $(IN_PARALLEL)
 
 .PHONY: smoke
 smoke: $(VENV)

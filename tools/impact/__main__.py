@@ -18,6 +18,7 @@ from tools.suites.runner import interrupt_on_signals
 
 # Two workers need about a minute and a half for this much test time.
 LIMIT_S = 150
+CI_LIMIT_S = 300
 # Workers take longer to start than they save below this much test time.
 PARALLEL_MIN_S = 10
 # The estimates may be wrong, so no test starts after this multiple of the limit.
@@ -28,13 +29,11 @@ WEIGHTS_BY_COMMITS = {3: 4.0, 30: 2.0, 150: 1.0}
 
 
 def run_changed_tests(options: argparse.Namespace) -> int:
-    if options.paths and options.since:
-        raise ValueError("set only one of SINCE and PATHS")
     finder = _create_finder()
-    if options.paths:
+    if options.paths and not options.since:
         files = changes.read_whole_files(options.paths)
     else:
-        files = changes.read_changes(changes.find_base(options.since))
+        files = changes.read_changes(changes.find_base(options.since), options.paths)
     found = list(selection.find_changes(finder, files))
     chosen = selection.select_tests(found, finder.estimate_duration_s, options.limit)
     observed = list(filter(gaps.is_observable, files))
@@ -44,15 +43,21 @@ def run_changed_tests(options: argparse.Namespace) -> int:
         *gaps.describe_unknown(found, run.executed),
         *gaps.describe_unexecuted(observed if chosen.tests else [], run.executed),
     ]
+    gaps.print_notes(notes)
     if finder.unrecorded:
-        notes.append(f"\nThe map lacks {len(finder.unrecorded)} tests. `make test-map` adds them.")
-    print("\n".join(notes))
+        print(f"\nThe map lacks {len(finder.unrecorded)} tests. `make test-map` adds them.")
     return run.status
 
 
 def run_slow_tests_of_recent_changes(options: argparse.Namespace) -> int:
-    """Run what CI would otherwise leave out. Its other suites have the tests that are not slow."""
+    """Run those tests of the latest commits that the other suites of CI leave out."""
     finder = _create_finder()
+
+    def is_omitted_by_ci(test: str) -> bool:
+        if test.startswith(inventory.ACCESS_CONTROL) or finder.is_marked(test, "every_commit"):
+            return False
+        return finder.is_marked(test, "slow")
+
     if options.since:
         weights = {changes.find_base(options.since): 1.0}
     else:
@@ -65,7 +70,7 @@ def run_slow_tests_of_recent_changes(options: argparse.Namespace) -> int:
             found.setdefault(change.name, replace(change, weight=weight))
     recent = list(found.values())
     chosen = selection.select_tests(
-        recent, finder.estimate_duration_s, options.limit, finder.is_slow
+        recent, finder.estimate_duration_s, options.limit, is_omitted_by_ci
     )
     run = _run_selection(recent, chosen, [], options)
     omitted = len(chosen.omitted) + len(run.unstarted)
@@ -121,9 +126,9 @@ def main(arguments: Sequence[str]) -> int:
     recent.set_defaults(command=run_slow_tests_of_recent_changes)
     record = commands.add_parser("record")
     record.set_defaults(command=update_map, limit=LIMIT_S)
-    for each in (changed, recent):
+    for each, limit_s in ((changed, LIMIT_S), (recent, CI_LIMIT_S)):
         each.add_argument("--since")
-        each.add_argument("--limit", type=float, default=LIMIT_S)
+        each.add_argument("--limit", type=float, default=limit_s)
     for each in (changed, record):
         each.add_argument("paths", nargs="*")
     for each in (changed, recent, record):

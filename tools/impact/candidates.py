@@ -5,7 +5,7 @@ from __future__ import annotations
 import itertools
 import re
 from collections import defaultdict
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass
 from functools import cache
 from pathlib import PurePosixPath
@@ -46,7 +46,7 @@ class CandidateFinder:
 
     def __init__(self, tests: Sequence[str], execution_map: ExecutionMap) -> None:
         self.index = SourceIndex()
-        self.is_slow = cache(self._is_slow)
+        self.is_marked = cache(self._is_marked)
         self._list_tests_of_module = cache(self._find_tests_of_module)
         self._map = execution_map
         self._tests = dict.fromkeys(tests)
@@ -64,7 +64,7 @@ class CandidateFinder:
     def estimate_duration_s(self, test: str) -> float:
         if test in self._map.durations_ms:
             return self._map.durations_ms[test] / 1000
-        return UNRECORDED_SLOW_S if self.is_slow(test) else UNRECORDED_S
+        return UNRECORDED_SLOW_S if self.is_marked(test, "slow") else UNRECORDED_S
 
     def find_for_definition(self, key: str) -> Candidates:
         """Return the tests for `path::name`, which may also be a test or a removed function."""
@@ -78,6 +78,12 @@ class CandidateFinder:
         if entry and entry.tests:
             return self._add_guesses(path, [entry], self._find_test_users(key))
         return self._add_guesses(path, self._search_users([key]))
+
+    def find_mentioning(self, word: str, files: Collection[str]) -> list[str]:
+        """Return the tests in some files that mention a name, the quickest first."""
+        matching = sorted(self.index.list_files_with(word).intersection(files))
+        tests = filter(self.is_test, self.index.find_mentions(word, matching))
+        return sorted(tests, key=self.estimate_duration_s)
 
     def find_for_proto(self, path: str, name: str) -> Candidates:
         """Return the tests of the code that uses a message, a field or an RPC."""
@@ -106,14 +112,14 @@ class CandidateFinder:
         guessed = (siblings or self._list_neighbours(path)) if is_in_package else []
         return Candidates(_combine(entries).known, guessed)
 
-    def _is_slow(self, test: str) -> bool:
-        """Return whether the source of a test or of its module applies the marker `slow`."""
+    def _is_marked(self, test: str, marker: str) -> bool:
+        """Return whether the source of a test or of its module applies a marker."""
         file, _, name = test.partition("::")
-        if file not in self.index.list_files_with("slow"):
+        if file not in self.index.list_files_with(marker):
             return False
         definitions = self.index.read_definitions(file)
         relevant = [definitions[each] for each in (name, "pytestmark") if each in definitions]
-        return any({"mark", "slow"} <= each.list_words() for each in relevant)
+        return any({"mark", marker} <= each.list_words() for each in relevant)
 
     def _look_up(self, key: str) -> Entry | None:
         """Return the entry of a function, even if it has moved since the recording."""
@@ -166,7 +172,10 @@ class CandidateFinder:
             guessed = interleave([guessed, self._list_tests_of_module(path)])
         if not known and not guessed:
             guessed = self._list_neighbours(path)
-        return Candidates(known, guessed, found.unlisted)
+        # Most tests reach a module through the API, without naming it.
+        package = f"tests/unit/{path.partition('/')[0]}/"
+        newer = [each for each in self.unrecorded if each.startswith(package)]
+        return Candidates(known, list(dict.fromkeys([*guessed, *newer])), found.unlisted)
 
     def _applies_to_all_tests(self, key: str) -> bool:
         """Return whether pytest itself uses a definition, so that no test names it."""

@@ -98,8 +98,15 @@ def find_ancestor(commits: int) -> str:
     return (ancestor or _run_git("hash-object", "-t", "tree", os.devnull)).strip()
 
 
-def read_changes(base: str) -> list[ChangedFile]:
-    """Return the files of the working tree that differ from a revision."""
+def read_changes(base: str, places: Sequence[str] = ()) -> list[ChangedFile]:
+    """Return the files of the working tree that differ from a revision.
+
+    If places are given, only the files in them count. Raises ValueError for one that is missing.
+    """
+    for place in places:
+        if not Path(place).exists():
+            raise ValueError(f"{place} is no file or directory of this repository")
+    roots = [os.path.relpath(each) for each in places] or ["."]
     words = iter(_run_git("diff", "-z", "--name-status", "-M", base, "--").split("\0")[:-1])
     old_paths = {}
     for status in words:
@@ -110,7 +117,7 @@ def read_changes(base: str) -> list[ChangedFile]:
         old_paths.setdefault(path, None)
     files = []
     for path, old_path in sorted(old_paths.items()):
-        if not _IGNORED.search(path):
+        if any(map(Path(path).is_relative_to, roots)) and not _IGNORED.search(path):
             old_text = _run_git("show", f"{base}:{old_path}") if old_path else ""
             is_renamed = old_path not in (None, path)
             files.append(ChangedFile(path, old_text, read_text(path), is_renamed))

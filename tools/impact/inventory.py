@@ -13,9 +13,13 @@ from pathlib import Path
 
 # tests/common.mk has the same list. The other tests start processes, whose code is not recorded.
 DIRECTORIES = ("tests/unit", "tests/contract", "tests/sim", "tests/golden")
+# Any change can expose mail, so CI runs all these tests, however long they take.
+ACCESS_CONTROL = "tests/contract/security/"
 _DEFINITION = re.compile(
     r"^(?:async def |def |class )?((?:test_|Test)\w+)(?:[(:]| =)", re.MULTILINE
 )
+# Such a string may hold the source of a sample test.
+_LONG_STRING = re.compile(r'= """.*?"""', re.DOTALL)
 
 
 def name_test(node_id: str) -> str:
@@ -34,7 +38,9 @@ def list_tests() -> list[str]:
     return [
         f"{file}::{name}"
         for file in files
-        for name in dict.fromkeys(_DEFINITION.findall(file.read_text("utf-8")))
+        for name in dict.fromkeys(
+            _DEFINITION.findall(_LONG_STRING.sub("", file.read_text("utf-8")))
+        )
     ]
 
 

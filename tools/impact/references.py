@@ -15,8 +15,8 @@ from pathlib import PurePosixPath
 from tools.impact import changes
 from tools.impact.definitions import Definition, parse_definitions
 
-# A method is called without an import of its module. If more files than this contain its name,
-# most of them mean something else.
+# A method may be called without an import of its module. If its name is a single word, or if more
+# files than this contain it, most of them mean something else.
 MEMBER_FILES_MAX = 12
 
 
@@ -38,7 +38,8 @@ class SourceIndex:
         if owner and word.startswith(("__", "<")):  # Python itself calls such a member.
             return self.find_users(f"{path}::{owner}")
         files = self.list_files_with(word)
-        if not owner or len(files) > MEMBER_FILES_MAX:
+        is_distinctive = re.match(r"[^_]+_", word) and len(files) <= MEMBER_FILES_MAX
+        if not (owner and is_distinctive):
             files = files & (self.list_importers(path) | {path})
         nearest_first = sorted(files, key=lambda each: (each != path, each))
         return [each for each in self.find_mentions(word, nearest_first) if each != key]

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import argparse
 import os
+import shlex
 import subprocess
 import sys
 from collections.abc import Sequence
-from dataclasses import replace
 from pathlib import Path
 
 from tools.suites import advice, makefile, repeat, slices
@@ -31,7 +31,7 @@ def give_advice(catalog: Catalog, options: argparse.Namespace) -> int:
     if not paths:
         print("# No file has changed. Set SINCE=revision or PATHS=directory.")
         return 0
-    print("\n".join(advice.format_advice(catalog, paths)))
+    print("\n".join(advice.format_advice(catalog, paths, _format_scope(options))))
     return 0
 
 
@@ -70,7 +70,7 @@ def run_commit_level(catalog: Catalog, options: argparse.Namespace) -> int:
     if options.level != "slice":
         targets += [each for each in catalog.targets if each.level == "commit"]
     if options.level == "ci":
-        targets = [_add_turn(each, options.seed) for each in targets]
+        targets = slices.reduce_slow_units(targets, options.seed)
     if options.level != "commit":
         targets += _choose_slices(catalog, options)
     return _run_suites(targets, options)
@@ -82,9 +82,11 @@ def list_packages(catalog: Catalog, options: argparse.Namespace) -> int:
     return 0
 
 
-def _add_turn(target: Target, seed: int) -> Target:
-    has_turns = "$(IN_TURNS)" in " ".join(target.run)
-    return replace(target, variables=f"TURN={seed}") if has_turns else target
+def _format_scope(options: argparse.Namespace) -> str:
+    """Return the variable that tells the other commands what has changed."""
+    if options.paths:
+        return f"PATHS={shlex.quote(' '.join(options.paths))}"
+    return f"SINCE={shlex.quote(options.since)}" if options.since else ""
 
 
 def _choose_slices(catalog: Catalog, options: argparse.Namespace) -> list[Target]:

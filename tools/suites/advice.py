@@ -5,14 +5,14 @@ from __future__ import annotations
 import subprocess
 import textwrap
 from collections.abc import Iterable, Iterator, Sequence
-from pathlib import PurePosixPath
+from pathlib import Path, PurePosixPath
 
 from tools.suites.catalog import LEVELS, Catalog, Target
 
 WIDTH = 100
 NAME_WIDTH = 24
 LEVEL_HEADINGS = {
-    "commit": "commit: CI runs these for each commit. Only their longest unit tests take turns.",
+    "commit": "commit: CI runs these for each commit, but only a selection from slow-units.",
     "nightly": "nightly: these take hours together, and slices of them take turns in CI.",
     "release": "release: these, and both other levels at smaller sizes, resumably.",
 }
@@ -36,8 +36,13 @@ def format_suites(catalog: Catalog) -> Iterator[str]:
             )
 
 
-def format_advice(catalog: Catalog, paths: Sequence[str]) -> Iterator[str]:
+def format_advice(catalog: Catalog, paths: Sequence[str], scope: str = "") -> Iterator[str]:
     yield "make lint test"
+    yield f"make test-changed {scope}".strip()
+    yield "    # the unit and contract tests that execute the changed code"
+    if any(each.endswith(".py") or Path(each).is_dir() for each in paths):
+        yield f"make mutate {scope}".strip()
+        yield "    # lists the faults in that code that those tests would not notice"
     for target in catalog.targets:
         if is_concerned(target, paths):
             yield f"make test SUITE={target.name} {target.variables}".strip()

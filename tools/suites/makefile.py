@@ -15,9 +15,8 @@ def render_makefile(catalog: Catalog) -> str:
     for level in LEVELS:
         names = [each.name for each in catalog.targets if each.level == level]
         lines.append(f"{level.upper()}_SUITES := {' '.join(names)}")
-    for variable, use in (("PART", "$(PYTEST)"), ("TURN", "$(IN_TURNS)")):
-        names = [each.name for each in catalog.targets if use in " ".join(each.run)]
-        lines.append(f"SUITES_WITH_{variable} := {' '.join(names)}")
+    names = [each.name for each in catalog.targets if "$(PYTEST)" in " ".join(each.run)]
+    lines.append(f"SUITES_WITH_PART := {' '.join(names)}")
     groups = [each for each in catalog.suites if each.has_variants]
     lines.append(f"SUITES_WITH_VARIANTS := {' '.join(each.name for each in groups)}")
     for suite in groups:

@@ -1,4 +1,4 @@
-"""Chooses the slices of nightly suites that CI runs for a commit.
+"""Chooses the slices of the long suites that CI runs for a commit.
 
 CI keeps no state between its runs, so the turns are drawn by lot, with a seed from the commit.
 Every suite has the same chance whatever its length, because an outdated fixture or fake usually
@@ -43,6 +43,18 @@ def choose_slices(catalog: Catalog, changed_paths: Sequence[str], seed: int) -> 
     others = [each for each in targets if each not in chosen]
     chosen += rng.sample(others, SLICES_PER_COMMIT - len(chosen))
     return [_reduce(each, rng.choice(list_slices(each))) for each in chosen]
+
+
+def reduce_slow_units(targets: Sequence[Target], seed: int) -> list[Target]:
+    """Replace the slow unit tests by those of the recent changes, and by one slice of all.
+
+    The slice finds a test that has broken in a way that the map does not show.
+    """
+    [slow] = [each for each in targets if each.name == "slow-units"]
+    variables = random.Random(seed).choice(list_slices(slow))
+    changed = replace(slow, name="slow-changed", run=())
+    others = [each for each in targets if each is not slow]
+    return [*others, _reduce(changed, ""), _reduce(slow, variables)]
 
 
 def list_recent_paths() -> list[str]:

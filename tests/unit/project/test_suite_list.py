@@ -66,6 +66,8 @@ def test_the_advice_names_only_paths_that_exist():
         ("tests/system/alerts/test_new.py", "SUITE=alerts", "SUITE=doctor"),
         ("tests/system/cluster/test_splitting.py", "SUITE=cluster", "SUITE=doctor"),
         ("sieve_notes.txt", "make lint test", "SUITE="),
+        ("web/templates/login/code.html", "make test-changed", "make mutate"),
+        ("wire/rights.py", "make mutate", "make bench"),
     ],
 )
 def test_the_advice_depends_on_the_changed_path(path, expected, unexpected):
@@ -214,7 +216,7 @@ def test_only_an_uninterrupted_suite_passes(tmp_path, monkeypatch, interrupted_s
 
 
 def test_ci_runs_the_commit_level_and_the_slices(monkeypatch):
-    """CI would still pass if it left out either of them."""
+    """CI would still pass if it left out either of them, or the slow tests of the changes."""
     run_suites = mock.Mock(return_value=0)
     monkeypatch.setattr(command, "_run_suites", run_suites)
     monkeypatch.setattr(command, "read_catalog", lambda: CATALOG)
@@ -223,5 +225,7 @@ def test_ci_runs_the_commit_level_and_the_slices(monkeypatch):
     targets = run_suites.call_args.args[0]
     expected = [each for each in CATALOG.targets if each.level == "commit"]
     expected += slices.choose_slices(CATALOG, [], 7)
-    assert [each.name for each in targets] == [each.name for each in expected]
-    assert "TURN=7" in [each.variables for each in targets]
+    variables = {each.name: each.variables for each in targets}
+    assert variables.keys() == {"slow-changed", *(each.name for each in expected)}
+    assert variables["slow-units"].startswith("PART=")
+    assert variables["costly"] == ""
