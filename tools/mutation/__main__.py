@@ -10,9 +10,9 @@ import sys
 from collections.abc import Sequence
 from pathlib import Path
 
-from tools.impact import changes, execution_map, forks, inventory, selection
-from tools.impact.candidates import CandidateFinder, Candidates, interleave
-from tools.mutation import report, sampling
+from tools.impact import changes, execution_map, forks, inventory
+from tools.impact.candidates import CandidateFinder
+from tools.mutation import ordering, report, sampling
 from tools.mutation.operators import Mutant
 from tools.mutation.signatures import Signatures
 from tools.mutation.switches import Switches
@@ -23,8 +23,6 @@ from tools.suites.runner import interrupt_on_signals
 # These defaults keep a run within about five minutes on two cores.
 SAMPLE_SIZE = 100
 LIMIT_S = 15
-# Only so many guesses are collected for each function, because few of them get to run.
-GUESSES_MAX = 60
 
 
 def choose_mutants(finder: CandidateFinder, options: argparse.Namespace) -> list[Mutant]:
@@ -33,10 +31,11 @@ def choose_mutants(finder: CandidateFinder, options: argparse.Namespace) -> list
         records = report.read_uncaught()
         paths = [each["path"] for each in records if Path(each["path"]).exists()]
         return report.filter_recorded(sampling.iter_mutants_in(paths, is_required), records)
-    if places := [*options.paths, *list_critical_code(options.critical)]:
+    places = [*options.paths, *list_critical_code(options.critical)]
+    if places and not options.since:
         mutants = list(sampling.iter_mutants_in(places, is_required))
     else:
-        files = changes.read_changes(changes.find_base(options.since))
+        files = changes.read_changes(changes.find_base(options.since), places)
         mutants = list(sampling.iter_changed_mutants(files, is_required))
     if len(mutants) > options.sample:
         print(
@@ -53,33 +52,11 @@ def list_critical_code(names: Sequence[str]) -> list[str]:
     return [path for name, paths in areas.items() if {name, "all"} & set(names) for path in paths]
 
 
-def find_candidates(
-    finder: CandidateFinder, mutants: Sequence[Mutant], named_tests: Sequence[str]
-) -> dict[str, Candidates]:
-    """Return the tests for each mutated function."""
-    edited_tests = [] if named_tests else selection.list_edited_tests(finder)
-    candidates = {}
-    for key in {each.key for each in mutants}:
-        found = finder.find_for_definition(key)
-        if named_tests:
-            likeliest = [each for each in [*found.known, *found.guessed] if each in named_tests]
-            rest = sorted(named_tests, key=finder.estimate_duration_s)
-            candidates[key] = Candidates([*likeliest, *rest])
-        else:
-            # The map does not know what an edited test executes now.
-            files = set(map(inventory.get_file, [*found.known, *found.guessed]))
-            files |= finder.index.list_importers(inventory.get_file(key))
-            related = [each for each in edited_tests if inventory.get_file(each) in files]
-            guessed = interleave([edited_tests, found.guessed])[:GUESSES_MAX]
-            candidates[key] = Candidates(interleave([found.known, related]), guessed)
-    return candidates
-
-
 def mutate(options: argparse.Namespace) -> None:
     if min(options.sample, options.jobs, options.limit) <= 0:
         raise ValueError("SAMPLE, JOBS and LIMIT must be positive")
-    if sum(map(bool, (options.since, options.again, options.paths or options.critical))) > 1:
-        raise ValueError("set only one of SINCE, AGAIN, and PATHS or CRITICAL")
+    if options.again and (options.since or options.paths or options.critical):
+        raise ValueError("AGAIN takes neither SINCE, PATHS nor CRITICAL")
     tests = inventory.list_tests()
     named_tests = inventory.filter_tests(tests, options.tests)
     finder = CandidateFinder(tests, execution_map.read_map(tests))
@@ -87,15 +64,19 @@ def mutate(options: argparse.Namespace) -> None:
     if not mutants:
         print("There is nothing to mutate. Only the bodies of functions are mutated, and no tests.")
         return
-    candidates = find_candidates(finder, mutants, named_tests)
-    chosen = {test for each in candidates.values() for test in [*each.known, *each.guessed]}
+    candidates = ordering.find_candidates(finder, mutants, named_tests)
+    chosen = {test for each in candidates for test in [*each.known, *each.guessed]}
     print(f"Trying {len(mutants)} mutants with up to {len(chosen)} tests.", flush=True)
+    if finder.unrecorded and not named_tests:
+        print(f"The map lacks {len(finder.unrecorded)} tests. `make test-map` adds them.")
     switches = Switches(mutants)
     switches.install(Path.cwd())
 
     def run_trials(items: forks.Items) -> None:
         results = report.Report()
-        trials = Trials(mutants, switches, items, options.limit, results.add)
+        trials = Trials(
+            mutants, switches, items, options.limit, finder.estimate_duration_s, results.add
+        )
         try:
             trials.run(candidates, options.jobs)
         finally:

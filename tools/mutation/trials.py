@@ -11,7 +11,7 @@ import enum
 import os
 import tempfile
 from collections import defaultdict
-from collections.abc import Callable, Generator, Mapping, Sequence
+from collections.abc import Callable, Generator, Sequence
 from dataclasses import dataclass
 
 import pytest
@@ -22,6 +22,8 @@ from tools.mutation.operators import Mutant
 from tools.mutation.switches import Switches
 
 BASELINE_TIMEOUT_S = 600
+# A test takes about this much longer in a new fork, whose caches are empty.
+FORK_S = 0.2
 # A mutant hangs if a test takes this much longer with it, which even a busy machine does not cause.
 TIMEOUT_FACTOR = 3
 TIMEOUT_MARGIN_S = 10
@@ -59,20 +61,23 @@ class Trials:
         switches: Switches,
         items: forks.Items,
         limit_s: float,
+        estimate_duration_s: Callable[[str], float],
         report: Callable[[Result], None],
     ) -> None:
         self._mutants = mutants
         self._switches = switches
         self._items = items
         self._limit_s = limit_s
+        self._estimate_duration_s = estimate_duration_s
         self._report = report
         self._baselines: dict[str, Baseline] = {}
         self._catchers: dict[str, list[str]] = defaultdict(list)
         # These tests do not pass without a mutant, for the given reasons.
         self.unusable: dict[str, str] = {}
 
-    def run(self, candidates: Mapping[str, Candidates], jobs: int) -> None:
-        plans = [self._judge(n, candidates[each.key]) for n, each in enumerate(self._mutants)]
+    def run(self, candidates: Sequence[Candidates], jobs: int) -> None:
+        """Judge each mutant with the candidates at its position."""
+        plans = [self._judge(number, each) for number, each in enumerate(candidates)]
         forks.run_plans(plans, jobs)
 
     def _judge(self, number: int, candidates: Candidates) -> forks.Plan:
@@ -90,9 +95,10 @@ class Trials:
             if spent_s > self._limit_s and (passed or test not in candidates.known):
                 untried += 1
                 continue
+            # Measured durations would make the verdict depend on the load of the machine.
+            spent_s += FORK_S + self._estimate_duration_s(test)
             if baseline is None:
                 baseline = yield from self._run_baseline(test)
-                spent_s += baseline.duration_s
             if number not in baseline.reached:
                 continue
             timeout_s = TIMEOUT_MARGIN_S + TIMEOUT_FACTOR * baseline.duration_s
@@ -102,7 +108,6 @@ class Trials:
                 self._report(Result(mutant, Verdict.CAUGHT, f"{test} {problem}"))
                 return
             passed.append(test)
-            spent_s += outcome.duration_s
         verdict = Verdict.SURVIVED if passed else Verdict.NOT_EXECUTED
         self._report(Result(mutant, verdict, _describe_tests(passed, untried)))
 
@@ -146,7 +151,7 @@ def _find_problem(outcome: Outcome) -> str:
 
 
 def _describe_tests(passed: Sequence[str], untried: int) -> str:
-    parts = [f"{len(passed)} tests passed, such as {passed[0]}"] if passed else []
+    parts = [f"tests that passed: {len(passed)}, such as {passed[0]}"] if passed else []
     if untried:
-        parts.append(f"{untried} more were not tried within LIMIT")
+        parts.append(f"tests that did not fit into LIMIT: {untried}")
     return "; ".join(parts)

@@ -6,10 +6,12 @@ import textwrap
 from pathlib import Path
 
 import pytest
-from tools.impact import changes
+from tools.impact import changes, inventory
+from tools.impact.candidates import CandidateFinder
+from tools.impact.execution_map import Entry, ExecutionMap
 from tools.impact.references import SourceIndex
 from tools.mutation import __main__ as command
-from tools.mutation import sampling
+from tools.mutation import ordering, sampling
 from tools.mutation.operators import list_mutants
 from tools.mutation.signatures import Signatures
 from tools.mutation.switches import SWITCH_NAME, Switches
@@ -153,6 +155,7 @@ def test_only_the_chosen_lines_are_mutated(tmp_path, monkeypatch):
     repository.write("tests/helper.py", QUOTA)
     changed = sampling.iter_changed_mutants(changes.read_changes("main"), is_never_required)
     assert list_new_lines(changed) == ["return used <= limit"]
+    assert [each.path for each in changes.read_changes("main", ["shop/"])] == ["shop/quota.py"]
     places = ["shop/quota.py:5", "shop/quota.py:4-9"]
     assert list_new_lines(sampling.iter_mutants_in(places, is_never_required)) == ["if not used:"]
     mutants = list(sampling.iter_mutants_in(["shop"], is_never_required))
@@ -217,3 +220,18 @@ def test_a_harmful_mutant_does_not_affect_the_run(tmp_path):
     assert results["if not a == 2:"]["evidence"].endswith("test_work crashed")
     assert results["if not a == 3:"]["verdict"] == "survived"
     assert repository.git("status", "--porcelain") == ""
+
+
+def test_a_test_that_names_the_mutated_field_is_tried_early(tmp_path, monkeypatch):
+    """The map does not list every test of a function, and lacks the edits of tests."""
+    monkeypatch.chdir(tmp_path)
+    source = "def reply(a):\n    return dict(resume_uid=a)\n"
+    tests = "def test_a(): pass\ndef test_b(): pass\ndef test_c(x): x.resume_uid\ndef test_d(): 1\n"
+    repository = SampleRepository(tmp_path, {"a.py": source, "tests/unit/test_x.py": tests})
+    repository.edit("tests/unit/test_x.py", "test_d(): 1", "test_d(): f()")
+    a, b, c, d = names = inventory.list_tests()
+    execution_map = ExecutionMap(dict.fromkeys(names, 1), {"a.py::reply": Entry((a, b), 2)})
+    finder = CandidateFinder(names, execution_map)
+    mutants = list_mutants("a.py", source, is_never_required)
+    assert ordering.find_candidates(finder, mutants, [])[0].known == [a, d, c, b]
+    assert ordering.find_candidates(finder, mutants, [c, b])[0].known[0] == b
