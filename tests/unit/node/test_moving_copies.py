@@ -48,7 +48,8 @@ class DamagedNode:
         self.guard = SnapshotGuard(store, self.repairer)
         self.read_bodies = self.repairer._peers.read_bodies
         self.read_bodies.side_effect = lambda node, *_: self.responses[node]
-        runtime = Mock(store=store, replicas={GROUP: Mock(read=AsyncMock())})
+        replicas = {GROUP: Mock(read=AsyncMock())}
+        runtime = Mock(store=store, replicas=replicas, wait_durable=AsyncMock())
         throttle = Throttle(BackgroundBudget())
         self.verifier = ReplicaVerifier(runtime, self.repairer, throttle, AsyncMock())
 
