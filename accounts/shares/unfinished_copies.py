@@ -33,14 +33,23 @@ async def revoke_in_copy(
         split_paths(await client.list_mailboxes(each, consistency=Consistency.LEASE)) | {"": ()}
         for each in (owner_id, source_mark.new)
     ]
-    copy_ids, removals = {path: key for key, path in copy_paths.items()}, []
-    for each in changes:
-        if (path := paths.get(each.grant.mailbox_id)) in copy_ids:
-            is_removal = each.mode == rights_pb2.RIGHTS_MODE_REMOVE
-            rights = each.grant.rights if is_removal else set(LETTERS) - set(each.grant.rights)
-            grant = Grant(
-                mailbox_id=copy_ids[path], grantee=each.grant.grantee, rights="".join(rights)
-            )
-            removals.append(RightsChange(grant=grant, mode=rights_pb2.RIGHTS_MODE_REMOVE))
+    copy_ids = {path: key for key, path in copy_paths.items()}
+    removals = [
+        _build_removal(each, copy_ids[path])
+        for each in changes
+        if (path := paths.get(each.grant.mailbox_id)) in copy_ids
+    ]
     if removals:
         await write_once(client.set_rights, source_mark.new, removals)
+
+
+def _build_removal(change: RightsChange, mailbox_id: str) -> RightsChange:
+    """Return the change that removes from a mailbox of the copy what `change` has removed."""
+    removed = Grant(mailbox_id=mailbox_id, grantee=change.grant.grantee)
+    if change.mode == rights_pb2.RIGHTS_MODE_REMOVE:
+        removed.rights = change.grant.rights
+        removed.send_as = change.grant.send_as
+    else:
+        removed.rights = "".join(each for each in LETTERS if each not in change.grant.rights)
+        removed.send_as = not mailbox_id and not change.grant.send_as
+    return RightsChange(grant=removed, mode=rights_pb2.RIGHTS_MODE_REMOVE)

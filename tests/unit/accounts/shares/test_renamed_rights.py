@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
+
 import pytest
 
 from mailraft.accounts.renaming import domains, rights
@@ -111,5 +113,41 @@ async def test_a_repeated_copy_updates_changed_rights(client):
     await share(client, ANN, "bob", "lr", path="")
     await share(client, CAT, "bob", "lrs", path="")
     source, copy = [await client.get_account(each) for each in (ANN, CAT)]
+    outdated = client.session.state_of(CAT)
+    await client.update_account(CAT, max_messages=9)
+    with pytest.raises(errors.StateMismatchError):
+        await rights.copy_grants(client, source, copy, {}, outdated, moves_anyone=False)
     await rights.copy_grants(client, source, copy, {}, "", moves_anyone=False)
     assert [each.rights for each in await client.list_rights(CAT)] == ["lr"]
+
+
+@pytest.mark.parametrize(
+    ("path", "letters", "options", "remaining"),
+    [
+        ("", "", {}, [("lrsw", False)]),
+        ("", "", {"mode": "-", "send_as": True}, [("l", False), ("lrsw", False)]),
+        ("", "l", {"mode": "-"}, [("", True), ("lrsw", False)]),
+        ("", "", {"send_as": True}, [("", True), ("lrsw", False)]),
+        ("Work", "lri", {}, [("l", True), ("lr", False)]),
+        ("Work", "s", {"mode": "-"}, [("l", True), ("lrw", False)]),
+        ("Work", "i", {"mode": "+"}, [("l", True), ("lrsw", False)]),
+    ],
+)
+async def test_a_revocation_reaches_an_unfinished_copy(client, path, letters, options, remaining):
+    """The copy loses what the owner has removed, including send-as, and gains nothing."""
+    await client.delete_mailbox(ANN, (await client.create_mailbox(ANN, "Gap")).id)
+    await client.create_mailbox(ANN, "Work")
+    await share(client, ANN, "bob", "lrsw", path="Work")
+    await share(client, ANN, "bob", "l", path="", send_as=True)
+
+    async def kill_when_copied(_request):
+        with suppress(errors.AccountNotFoundError):
+            if await client.list_rights("amy@old.test"):
+                raise KilledError
+
+    with pytest.raises(KilledError):
+        await run_intercepted(AccountRename(client, ANN, "amy@old.test").run(), kill_when_copied)
+    await client.update_account(ANN, freeze_ms=0)
+    await share(client, ANN, "bob", letters, path=path, **options)
+    copied = await client.list_rights("amy@old.test")
+    assert sorted((each.rights, each.send_as) for each in copied) == remaining
