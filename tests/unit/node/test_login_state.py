@@ -8,7 +8,9 @@ from pathlib import Path
 import pytest
 
 from imap_gateway import run_single_node
+from mailraft.accounts.logins import revocation
 from mailraft.client import AsyncClient, errors
+from mailraft.v1 import login_pb2
 from mailraft.wire import limits
 from managesieve_client import PASSWORD, PASSWORD_HASH
 from waiting import wait_for_field
@@ -40,6 +42,23 @@ async def test_a_disabled_account_only_receives_mail(mail: AsyncClient) -> None:
         assert rejected.value.metadata.get("disabled") == expected
     await mail.enable_account("alice")
     assert await mail.check_password("alice", PASSWORD) == ""
+
+
+@pytest.mark.parametrize(
+    ("state", "password_name", "expected"),
+    [
+        ({"password_modseqs": {"": 5, "phone": 6}, "disabled_modseq": 5}, "", None),
+        ({"password_modseqs": {"": 5, "phone": 6}}, "phone", revocation.PASSWORD_REVOKED),
+        ({"password_modseqs": {"phone": 1}}, "", revocation.PASSWORD_REVOKED),
+        ({}, None, None),
+        ({"disabled": True}, None, revocation.ACCOUNT_DISABLED),
+        ({"disabled_modseq": 6}, None, revocation.ACCOUNT_DISABLED),
+    ],
+)
+def test_each_cause_alone_revokes_a_login(state, password_name, expected) -> None:
+    """The login was at MODSEQ 5. Below feature level 8, a disabled account has no such number."""
+    response = login_pb2.GetLoginStateResponse(**state)
+    assert revocation.find_revocation(response, 5, password_name) == expected
 
 
 async def test_a_login_changes_only_the_last_login(mail: AsyncClient) -> None:

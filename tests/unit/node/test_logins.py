@@ -7,6 +7,7 @@ import threading
 from collections.abc import AsyncIterator
 from pathlib import Path
 from types import SimpleNamespace
+from unittest import mock
 
 import pytest
 
@@ -15,6 +16,7 @@ from mailraft.client import AsyncClient, Consistency, ObjectType, errors
 from mailraft.node.services.accounts import logins
 from mailraft.passwords import hashes as passwords
 from mailraft.v1 import login_pb2
+from mailraft.wire import limits
 from three_nodes import ThreeNodes, run_three_nodes
 
 # These hashes of the password "geheim" were generated with `doveadm pw`.
@@ -40,18 +42,28 @@ async def mail(nodes: ThreeNodes) -> AsyncIterator[AsyncClient]:
 
 
 @pytest.mark.slow
-async def test_only_an_accounts_own_passwords_count(nodes: ThreeNodes, mail: AsyncClient) -> None:
-    """Only an account's own passwords work, and an unknown account gets the same error."""
+async def test_only_an_accounts_own_passwords_count(
+    nodes: ThreeNodes, mail: AsyncClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Only an account's own passwords work. An unknown account costs a hash too, and gets the same
+    error.
+    """
     await mail.set_password("alice", passwords.hash_password("correct horse"))
     await mail.set_password("alice", HASHES["bcrypt"], name="phone")
     assert await mail.check_password("alice", "correct horse") == ""
     assert await mail.check_password("alice", "geheim") == "phone"
     await mail.create_account("bob")
+    matches = mock.Mock(wraps=passwords.matches)
+    monkeypatch.setattr(passwords, "matches", matches)
     for account, password in (("alice", "Correct horse"), ("bob", "geheim"), ("nobody", "geheim")):
+        matches.reset_mock()
         with pytest.raises(errors.LoginFailedError) as rejected:
             await mail.check_password(account, password)
+        assert matches.called
         assert account not in rejected.value.message
-    assert [each.name for each in await mail.list_passwords("alice")] == ["", "phone"]
+    main, phone = await mail.list_passwords("alice")
+    assert (main.name, phone.name) == ("", "phone")
+    assert phone.created_time_ms >= main.created_time_ms > 0
     await nodes.settle()
 
 
@@ -105,6 +117,12 @@ async def test_a_name_is_an_account_or_an_alias(nodes: ThreeNodes, mail: AsyncCl
     await mail.set_alias("info@example.org", ["alice", "bob@example.com"])
     result = await mail.get_alias("info@example.org")
     assert (result.name, list(result.targets)) == ("info@example.org", ["alice", "bob@example.com"])
+    assert result.created_time_ms > 0
+    too_many = [str(each) for each in range(limits.ALIAS_TARGETS_MAX + 1)]
+    for targets in ([], too_many, ["a", "a"], [""], ["x" * (limits.ALIAS_TARGET_MAX_BYTES + 1)]):
+        with pytest.raises(errors.BadFieldError):
+            await mail.set_alias("info@example.org", targets)
+    await mail.set_alias("info@example.org", too_many[1:])
     with pytest.raises(errors.AccountExistsError):
         await mail.create_account("info@example.org")
     with pytest.raises(errors.AccountExistsError):

@@ -4,6 +4,7 @@ servers.
 
 from __future__ import annotations
 
+import hashlib
 import os
 import shutil
 import subprocess
@@ -12,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from mailraft.passwords import hashes as passwords
-from mailraft.passwords.schemes import libcrypt
+from mailraft.passwords.schemes import digests, libcrypt
 
 _VECTOR_FILE = Path(__file__).parents[2] / "data/password_hashes.txt"
 VECTORS = [each for each in _VECTOR_FILE.read_text("utf-8").splitlines() if each[0] != "#"]
@@ -89,6 +90,59 @@ def test_invalid_or_expensive_hash_is_rejected(stored: str, cause: str) -> None:
         passwords.create_checker(stored)
 
 
+def format_argon2(memory=64, passes=1, parallelism=1, salt="c2FsdHNhbHQ", tag="aGFzaA"):
+    """Return a hash with the given parameters, which matches no known password."""
+    return f"$argon2id$v=19$m={memory},t={passes},p={parallelism}${salt}${tag}"
+
+
+@pytest.mark.parametrize(
+    ("accepted", "rejected"),
+    [
+        (format_argon2(memory=262_144), format_argon2(memory=262_145)),
+        (format_argon2(memory=16, parallelism=2), format_argon2(memory=15, parallelism=2)),
+        (format_argon2(passes=16), format_argon2(passes=17)),
+        (format_argon2(passes=1), format_argon2(passes=0)),
+        (format_argon2(256, parallelism=16), format_argon2(256, parallelism=17)),
+        (format_argon2(parallelism=1), format_argon2(parallelism=0)),
+        (format_argon2(), format_argon2(salt="c2FsdHNhbH")),
+        (format_argon2(), format_argon2(tag="aGFza")),
+        ("$2y$14$" + "a" * 53, "$2y$15$" + "a" * 53),
+        ("$2y$04$" + "a" * 53, "$2y$03$" + "a" * 53),
+        ("$6$rounds=1000000$s$" + "a" * 86, "$6$rounds=1000001$s$" + "a" * 86),
+        ("$5$s$" + "a" * 43, "$5$s$" + "a" * 86),
+        ("{PBKDF2}$1$s$1000000$" + "a" * 40, "{PBKDF2}$1$s$1000001$" + "a" * 40),
+        ("{PBKDF2}$1$s$1$" + "a" * 40, "{PBKDF2}$1$s$0$" + "a" * 40),
+        ("{OTP}md5 9999 seed " + "a" * 16, "{OTP}md5 10000 seed " + "a" * 16),
+        (f"{{SCRAM-SHA-1}}1,AAAA,{'A' * 27}=,AAAA", "{SCRAM-SHA-1}1,AAAA,AAAA,AAAA"),
+        ("{SSHA}" + "A" * 28, "{SHA}" + "A" * 28),
+        ("{SHA.HEX}" + "0" * 40, "{SHA.OCT}" + "0" * 40),
+        ("{PLAIN-TRUNC}9-secret", "{PLAIN-TRUNC}6-secret"),
+    ],
+)
+def test_an_import_applies_each_limit_exactly(accepted: str, rejected: str) -> None:
+    """The two fields differ in one parameter, which is on either side of its limit."""
+    assert passwords.from_dovecot(accepted, "bob")
+    with pytest.raises(ValueError, match=r"hash|key|encoding|truncated"):
+        passwords.from_dovecot(rejected, "bob")
+
+
+@pytest.mark.parametrize("length", [1, 63, 64, 65])
+def test_cram_md5_prepares_its_key_like_hmac(length: int) -> None:
+    """Only a key above the block size is replaced by its digest (RFC 2104 section 2)."""
+    password = b"x" * length
+    compute = digests.SCHEMES["CRAM-MD5"].compute
+    digest = hashlib.md5(password, usedforsecurity=False).digest()
+    assert (compute(password) == compute(digest)) == (length > 64)
+
+
+def test_an_export_cannot_add_a_field_or_a_line() -> None:
+    """A salt may contain any character, but a passwd-file cannot."""
+    assert passwords.to_dovecot("$6$ab$" + "a" * 86, "bob") == "{CRYPT}$6$ab$" + "a" * 86
+    for salt in ("a:b", "a\nb"):
+        with pytest.raises(ValueError, match="colon or a control character"):
+            passwords.to_dovecot(f"$6${salt}$" + "a" * 86, "bob")
+
+
 @pytest.mark.parametrize("password", ["", "x" * 1_025])
 def test_password_length_is_limited(password: str) -> None:
     """An empty password, or one above 1,024 bytes, cannot be hashed."""
@@ -148,6 +202,23 @@ def test_only_a_fully_verified_password_is_rehashed() -> None:
     assert passwords.needs_rehash(DOVECOT_HASHES[1], "geheim")
     assert not passwords.needs_rehash(DOVECOT_HASHES[1], "x" * 72)
     assert not passwords.needs_rehash(passwords.hash_password("geheim"), "geheim")
+    assert passwords.needs_rehash(des, "7 bytes")
+    assert not passwords.needs_rehash(des, "8 bytes!")
+    assert not passwords.needs_rehash(des, "ä")
+    assert passwords.needs_rehash(DOVECOT_HASHES[1], "x" * 71)
+    assert not passwords.needs_rehash(DOVECOT_HASHES[1], "x\0y")
+    for weak, strong in (
+        ("$2y$09$" + "a" * 53, "$2y$10$" + "a" * 53),
+        (format_argon2(memory=7_167), format_argon2(memory=7_168)),
+        (DOVECOT_HASHES[2], "$y$j9T$salt$" + "a" * 43),
+        (DOVECOT_HASHES[3], "$7$CU..../....salt$" + "a" * 43),
+    ):
+        assert passwords.needs_rehash(weak, "geheim")
+        assert not passwords.needs_rehash(strong, "geheim")
+        assert passwords.estimate_memory_bytes(strong) >= passwords.estimate_memory_bytes(weak)
+    assert passwords.estimate_memory_bytes("$y$j9T$salt$" + "a" * 43) == 16 << 20
+    assert passwords.estimate_memory_bytes("$7$CU..../....salt$" + "a" * 43) == 64 << 20
+    assert passwords.estimate_memory_bytes(format_argon2(memory=64)) == 64 << 10
 
 
 def test_a_host_without_libxcrypt(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -13,8 +13,10 @@ from mailraft.accounts.shares.errors import (
     TooManyOwnersError,
     UnknownGranteeError,
 )
+from mailraft.accounts.shares.exported_groups import has_several_domains
 from mailraft.accounts.shares.policy import SharingPolicy
 from mailraft.accounts.shares.records import read_records
+from mailraft.accounts.shares.reports import describe_other_access
 from mailraft.accounts.shares.senders import list_delegated_senders
 from mailraft.client import errors
 from mailraft.client.calls import INBOX_ID
@@ -37,9 +39,14 @@ def fail_shard_of(account_id):
 
 async def test_other_domains_need_the_policy(client):
     """Neither a grant nor `anyone` reaches another domain, but an earlier grant can be reduced."""
+    assert not await has_several_domains(client)
     eve = (await client.create_account("eve@third.test")).account_id
     await client.set_alias("partner@old.test", [eve])
+    assert await has_several_domains(client)
     await share(client, ANN, "anyone")
+    for name, is_warned in ((BOB, True), (eve, False)):
+        anywhere = SharingPolicy(allow_other_domains=True)
+        assert bool(await describe_other_access(client, ANN, INBOX_ID, name, anywhere)) == is_warned
     for name in (eve, "partner", "nobody", "$nobody", "$anyone", "", "x" * 300, "a\0b"):
         with pytest.raises(UnknownGranteeError):
             await share(client, ANN, name)
@@ -86,8 +93,12 @@ async def test_a_recreated_account_or_group_inherits_nothing(client):
     for name in ("bob", "$sales"):
         await share(client, ANN, name)
     await client.delete_account(BOB)
-    await client.create_account(BOB)
+    successor = await client.create_account(BOB)
     assert (await list_visible(client, BOB), await list_visible(client, CAT)) == ({}, READS_INBOX)
+    await share(client, ANN, "bob", "l")
+    [grant] = [each for each in await client.list_rights(ANN) if each.grantee.name == BOB]
+    assert (grant.rights, grant.grantee.incarnation) == ("l", successor.incarnation)
+    await share(client, ANN, "bob", "")
     await groups.delete_group(client, group)
     await create_group(client, "sales@old.test", "cat")
     assert await list_visible(client, CAT) == {}
@@ -103,7 +114,12 @@ async def test_a_recreated_account_or_group_inherits_nothing(client):
 async def test_a_session_verifies_its_groups(client):
     """An outage keeps the known names but gives no rights, and a removal applies at once."""
     group = await create_group(client, "sales@old.test", "bob")
+    for name in ("a:b@old.test", "anyone@old.test", "x" * 300):
+        with pytest.raises(InvalidGrantError):
+            await create_group(client, name)
     await share(client, ANN, "$sales")
+    assert await describe_other_access(client, ANN, INBOX_ID, BOB, POLICY)
+    assert not await describe_other_access(client, ANN, INBOX_ID, CAT, POLICY)
     session = await open_shares(client, BOB)
     await session.remember_names(await session.find_owner(ANN), ["INBOX"])
     with fail_shard_of(group.account_id):

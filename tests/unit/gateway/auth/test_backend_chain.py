@@ -9,6 +9,8 @@ import pytest
 from imap_gateway import PASSWORD, log_in_with_password
 from login_gateway import PROTOCOLS, run_login_gateway
 from mailraft.accounts.addresses.resolver import AddressResolver
+from mailraft.accounts.domains.records import DomainRecord
+from mailraft.accounts.domains.table import DomainTable
 from mailraft.client import errors
 from mailraft.gateway.auth import calls, throttle
 from mailraft.gateway.auth.authenticator import (
@@ -19,6 +21,7 @@ from mailraft.gateway.auth.authenticator import (
     SecretKind,
 )
 from mailraft.gateway.auth.logins import (
+    AccountDisabledError,
     AuthenticationError,
     AuthorizationError,
     LoginCredentials,
@@ -27,7 +30,10 @@ from mailraft.gateway.auth.logins import (
     LoginThrottledError,
 )
 from mailraft.wire.feature_levels import NAME_POINTERS
+from mailraft.wire.server.account_scope import AccountScope
 from waiting import wait_until
+
+TOKEN_EXPIRY_MS = 2**43
 
 
 class FakeDirectory(Authenticator):
@@ -128,7 +134,7 @@ class FakeProvider(Authenticator):
     name, secret_kind = "provider", SecretKind.TOKEN
 
     async def authenticate(self, request):
-        return Accepted(request.secret)
+        return Accepted(request.secret, expire_time_ms=TOKEN_EXPIRY_MS)
 
 
 async def test_a_token_creates_no_account_in_a_foreign_domain(store):
@@ -140,10 +146,46 @@ async def test_a_token_creates_no_account_in_a_foreign_domain(store):
         return await logins.log_in(LoginCredentials("", name, kind=SecretKind.TOKEN), "", "imap")
 
     for name in ("carol@example.org", "dave@example.net", "erin@example.com"):
-        await log_in(name)
+        assert (await log_in(name)).expire_time_ms == TOKEN_EXPIRY_MS
     with pytest.raises(AuthorizationError):
         await log_in("guest@example.com")
     assert "guest@example.com" not in await list_account_ids(store)
+
+
+async def test_each_cause_alone_revokes_a_login(store):
+    """A master login depends on both users, and on the master's privilege."""
+    logins = create_manager(store, "store", FakeDirectory(), master_users=["admin"])
+    alice = await logins.log_in(LoginCredentials("alice", PASSWORD), "", "imap")
+    as_alice = await logins.log_in(LoginCredentials("alice*admin", "right"), "", "imap")
+    only_alice = AccountScope(["alice"])
+    assert not await logins.is_revoked(alice._replace(expire_time_ms=TOKEN_EXPIRY_MS), only_alice)
+    assert not await logins.is_revoked(as_alice)
+    assert await logins.is_revoked(alice._replace(expire_time_ms=1))
+    assert await logins.is_revoked(alice, AccountScope(["admin"]))
+    assert await logins.is_revoked(as_alice, only_alice)
+    assert await create_manager(store, "store").is_revoked(as_alice)
+    await store.delete_password("alice", "")
+    assert (await logins.is_revoked(alice), await logins.is_revoked(as_alice)) == (True, False)
+    await store.delete_account("admin")
+    await store.create_account("admin")
+    assert await logins.is_revoked(as_alice)
+
+
+async def test_a_suspended_domain_admits_nobody(store):
+    """No login creates an account there, not even that of a master user, and earlier ones end."""
+    earlier = await create_manager(store, FakeDirectory()).log_in(
+        LoginCredentials("ann@club.test", "right"), "", "imap"
+    )
+    table = DomainTable(records={"club.test": DomainRecord("club.test", suspended=True)})
+    options = LoginOptions([FakeDirectory()], master_users=["admin"])
+    logins = LoginManager(store, AddressResolver(store, table), options=options)
+    for name in ("ann@club.test", "new@club.test", "ann@club.test*admin"):
+        with pytest.raises(AccountDisabledError):
+            await logins.log_in(LoginCredentials(name, "right"), "", "imap")
+    with pytest.raises(AccountDisabledError):
+        await logins.resolve("ann@club.test")
+    assert await logins.is_revoked(earlier)
+    assert "new@club.test" not in await list_account_ids(store)
 
 
 async def test_a_refused_creation_is_temporary(store, monkeypatch):
@@ -176,6 +218,9 @@ async def test_spellings_share_a_failure_count(store, monkeypatch):
             await log_in_with_password(logins, name, "wrong")
     with pytest.raises(LoginThrottledError):
         await log_in_with_password(logins, "carol", "right")
+    peers = ("192.0.2.1", "::ffff:192.0.2.1", "192.0.2.2", "2001:db8::1", "2001:db8::2:0:0:1")
+    networks = [throttle.get_network(each) for each in peers]
+    assert networks == ["192.0.2.1", "192.0.2.1", "192.0.2.2", "2001:db8::/64", "2001:db8::/64"]
 
 
 async def test_an_outage_allows_no_unlimited_guessing(store, monkeypatch):
@@ -253,6 +298,10 @@ async def test_master_users(store):
             attempt = gateway.attempts[-1]
             assert (attempt.outcome, attempt.account, attempt.master) == ("denied", "alice", "bob")
         assert await gateway.log_in("imap", "nobody*admin", "right") == "failed"
+        # A name is not split if the client has also sent another authorization identity.
+        assert await gateway.log_in("imap", "alice*admin", "right", "bob") == "failed"
+        assert await gateway.log_in("imap", "alice*admin", "right", "alice*admin") == "ok"
+        assert (gateway.attempts[-1].account, gateway.attempts[-1].mechanism) == ("alice", "PLAIN")
         assert await gateway.log_in("imap", "bob", "right", "Bob@example.org") == "ok"
         assert gateway.attempts[-1].user.master is None
         await store.create_account("admin@example.org")

@@ -12,6 +12,7 @@ from mailraft.client import errors
 from mailraft.gateway.auth import recipients
 from mailraft.gateway.auth.logins import LoginOptions
 from mailraft.gateway.common.metrics import GatewayMetrics
+from mailraft.wire import limits
 from mailraft.wire.addresses import MailAddress
 
 
@@ -103,6 +104,16 @@ async def test_further_domains_keep_the_full_address(store, hook, gateway):
     hook.users["alice@example.net"] = "alice@example.net"
     assert await gateway.deliver("alice@example.net") == 250
     assert [await count_messages(store, each) for each in ("alice", "alice@example.net")] == [0, 1]
+
+
+def test_only_plain_addresses_of_served_domains_are_looked_up():
+    """Each of the other addresses lacks one of the conditions."""
+    lookups = recipients.ExternalRecipients([], ["example.org"], GatewayMetrics())
+    longest = "x" * (limits.ALIAS_TARGET_MAX_BYTES - len("@example.org"))
+    assert lookups.is_served(MailAddress(longest, "example.org"))
+    assert not lookups.is_served(MailAddress("a", "example.net"))
+    for local_part in ("", longest + "x", "a\0b", "a\nb"):
+        assert not lookups.is_served(MailAddress(local_part, "example.org"))
 
 
 async def test_a_master_user_can_create_the_account(hook, gateway):

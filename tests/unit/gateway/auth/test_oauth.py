@@ -227,6 +227,14 @@ async def test_a_broken_provider_is_a_temporary_failure(provider, response, reas
     finished.set()
 
 
+def test_only_a_loopback_provider_bypasses_the_proxy():
+    """A proxy could not reach it, but must be used for every other one."""
+    for host in ("127.0.0.1:80", "[::1]", "localhost"):
+        assert oauth_keys._is_loopback(f"http://{host}/keys")
+    for host in ("192.0.2.1", "[2001:db8::1]", "localhost.example.org", ""):
+        assert not oauth_keys._is_loopback(f"https://{host}/keys")
+
+
 async def test_keys_are_fetched_only_over_verified_tls(tmp_path):
     """An unknown CA is rejected, and so is a discovery document that points to plain HTTP."""
     authority.ensure(tmp_path, [("idp", Role.NODE)], hosts=["127.0.0.1"])

@@ -17,7 +17,8 @@ async def test_rights_are_replaced_added_and_removed(users: SharingUsers) -> Non
         assert await alice.ok("GETACL Team") == [f"{OWNER_ONLY} bob {result}"]
         assert await users.bob.ok(f"MYRIGHTS {TEAM}") == [f'* MYRIGHTS "{TEAM}" {result}']
     await alice.ok("DELETEACL Team bob")
-    await alice.ok("SETACL Team alice lrswipkxtecda")
+    for unchanged in ("lrswipkxtecda", "+l", "-"):
+        await alice.ok(f"SETACL Team alice {unchanged}")
     for arguments in ("bob lrQ", "bob 1", '"" lr'):
         assert (await alice(f"SETACL Team {arguments}"))[-1].startswith("BAD")
     for arguments in ("nobody lr", "-bob lr", "alice lr", "alice -a", f"{'x' * 5000} lr"):

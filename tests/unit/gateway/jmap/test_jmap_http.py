@@ -65,6 +65,11 @@ async def test_a_cached_login_does_not_let_guesses_evade_the_throttle(site, user
     attempts = []
     await _use_new_gateway(site, user, audit=attempts.append)
     await user.connect()
+    for malformed in ("Bearer x", user.authorization.replace(" ", " !")):
+        assert (await user.fetch("GET", WELL_KNOWN_PATH, headers={"Authorization": malformed}))[
+            0
+        ] == 401
+    assert (await user.fetch("GET", WELL_KNOWN_PATH))[0] == 200
     assert [each.outcome for each in attempts] == ["ok"]
     status = 401
     while status == 401:
@@ -72,6 +77,27 @@ async def test_a_cached_login_does_not_let_guesses_evade_the_throttle(site, user
         status, _ = await user.fetch("GET", WELL_KNOWN_PATH, headers=guess)
     assert status == 429
     assert (await user.fetch("GET", WELL_KNOWN_PATH))[0] == 429
+
+
+async def test_a_user_at_the_limit_loses_the_login_that_was_used_least_recently(
+    site, user, monkeypatch
+):
+    """A login with an open stream is never ended, and does not count."""
+    monkeypatch.setattr(logins, "LOGINS_PER_USER_MAX", 2)
+    attempts = []
+    tokens = TokenTable(dict.fromkeys("abcd", user.name))
+    await _use_new_gateway(site, user, logins=LoginOptions([tokens]), audit=attempts.append)
+
+    async def is_verified_again(token):
+        count = len(attempts)
+        fields = {"Authorization": f"Bearer {token}"}
+        assert (await user.fetch("GET", WELL_KNOWN_PATH, headers=fields))[0] == 200
+        return len(attempts) > count
+
+    user.authorization = "Bearer d"
+    async with user.open("GET", EVENTS):
+        verified = [each for each in "abacadb" if await is_verified_again(each)]
+    assert verified == ["a", "b", "c", "b"]
 
 
 async def test_only_listed_origins_are_served(user):
