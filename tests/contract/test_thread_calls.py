@@ -436,6 +436,8 @@ def test_older_nodes_receive_nothing_new(tmp_path):
         with pytest.raises(errors.FeatureNotEnabledError):
             desk.update(state, desk.bob)
         with pytest.raises(errors.FeatureNotEnabledError):
+            desk.bob.list_changes(desk.name, state)
+        with pytest.raises(errors.FeatureNotEnabledError):
             client.modify_keywords(desk.name, thread, add=["$seen"])
 
 

@@ -50,13 +50,39 @@ ANYONE = common_pb2.Grantee(kind="GRANTEE_KIND_ANYONE")
 
 
 @pytest.fixture(scope="module")
-def mail(tmp_path_factory):
-    """Run a node, and yield a client without a principal."""
-    with (
-        serve_node(tmp_path_factory.mktemp("rights")) as address,
-        Client(address, insecure=True) as client,
-    ):
+def address(tmp_path_factory):
+    """Run a node, and yield its address."""
+    with serve_node(tmp_path_factory.mktemp("rights")) as served:
+        yield served
+
+
+@pytest.fixture(scope="module")
+def mail(address):
+    """Yield a client without a principal."""
+    with Client(address, insecure=True) as client:
         yield client
+
+
+@pytest.fixture(scope="module")
+def channel(address):
+    """Yield a channel for plain stubs."""
+    with grpc.insecure_channel(address) as opened:
+        yield opened
+
+
+def list_pages(channel, rpc, owner, principal, **fields):
+    """Return the responses of a listing with two items on each page."""
+    pages = []
+    token = ""
+    while token or not pages:
+        paging = {"page_size": 2, "page_token": token}
+        _, page = call_stub(
+            channel, rpc, build_request(rpc, owner.name, principal, fields | paging)
+        )
+        pages.append(page)
+        token = page.next_page_token
+        assert len(pages) < 20
+    return pages
 
 
 @pytest.fixture
@@ -85,13 +111,56 @@ def test_rights_are_the_union_of_all_matching_grantees(mail, owner):
     ):
         mine = mail.for_principal(principal).get_my_rights(owner.name, shared)
         assert (mine.rights, mine.send_as) == expected
+        assert mine.state == mail.session.state_of(owner.name)
+        assert mine.served.index
     for name in ("sales", "example.org", "x@example.org@example.net", "x@sub.example.org"):
         mine = mail.for_principal(make_principal(name)).get_my_rights(owner.name)
         assert (mine.has_grants, mine.state) == (False, "")
-    disguised = make_principal("eve", groups=[make_grant("", "").grantee])
-    for principal in (common_pb2.Principal(), make_principal(owner.name, ""), disguised):
+    most_groups = [SALES] * limits.GROUPS_PER_PRINCIPAL_MAX
+    assert mail.for_principal(make_principal(groups=most_groups)).list_mailboxes(owner.name)
+    for principal in (
+        common_pb2.Principal(),
+        make_principal(""),
+        make_principal("x" * (limits.ACCOUNT_ID_MAX_BYTES + 1)),
+        make_principal(owner.name, ""),
+        make_principal(incarnation=f"{LATER} "),
+        make_principal("eve", groups=[make_grant("", "").grantee]),
+        make_principal(groups=[*most_groups, SALES]),
+        make_principal(groups=[{"kind": SALES.kind}]),
+        make_principal(groups=[{"kind": SALES.kind, "name": "sales", "incarnation": "?"}]),
+    ):
         with pytest.raises(errors.BadFieldError):
             mail.for_principal(principal).list_mailboxes(owner.name)
+
+
+def test_an_invalid_change_rejects_its_whole_request(mail, owner):
+    """Each change has one defect. The largest valid request is applied, and is announced."""
+    shared = owner.shared.id
+    valid = rights_pb2.RightsChange(grant=make_grant(shared, "lr"))
+    for invalid in (
+        {"grant": make_grant(shared, "z")},
+        {"grant": make_grant(shared, "l", send_as=True)},
+        {"grant": make_grant(shared, "l", incarnation="")},
+        {"grant": make_grant(shared, "l", incarnation="?")},
+        {"grant": make_grant(shared, "l", owner.name, owner.incarnation)},
+        {"grant": make_grant(shared, "l", "")},
+        {"grant": {"grantee": {"name": "sales"}, "rights": "l"}},
+        {"grant": {"grantee": {"kind": ANYONE.kind, "name": "sales"}, "rights": "l"}},
+        {"grant": {"grantee": {"kind": ANYONE.kind, "incarnation": LATER}, "rights": "l"}},
+        {"grant": valid.grant, "mode": 99},
+    ):
+        with pytest.raises(errors.BadFieldError):
+            mail.set_rights(owner.name, [valid, rights_pb2.RightsChange(**invalid)])
+    with pytest.raises(errors.BadFieldError):
+        mail.set_rights(owner.name, [valid] * (limits.RIGHTS_CHANGES_MAX + 1))
+    for letters in ("l", ""):
+        with pytest.raises(errors.MailboxNotFoundError):
+            mail.set_rights(owner.name, [valid, make_grant("F9", letters)])
+    assert mail.list_rights(owner.name) == []
+    before = mail.session.state_of(owner.name)
+    mail.set_rights(owner.name, [valid] * limits.RIGHTS_CHANGES_MAX)
+    changed = {each.type for each in mail.list_changes(owner.name, before).changes}
+    assert changed == {common_pb2.OBJECT_TYPE_ACCOUNT, common_pb2.OBJECT_TYPE_MAILBOX}
 
 
 def test_a_change_concerns_one_mailbox_and_one_incarnation(mail, owner):
@@ -113,14 +182,17 @@ def test_a_change_concerns_one_mailbox_and_one_incarnation(mail, owner):
     assert mail.session.state_of(owner.name) == mail.set_rights(owner.name, [kept])
 
 
-def test_grants_are_listed_in_pages_and_limited(mail, owner, monkeypatch):
+def test_grants_are_listed_in_pages_and_limited(mail, channel, owner, monkeypatch):
     """Pages neither repeat nor omit a grant, and a change above a limit has no effect."""
-    monkeypatch.setattr(handlers, "SCANNED_GRANTS_MAX", 2)
     monkeypatch.setattr(rules, "MAILBOX_GRANTEES_MAX", 3)
     monkeypatch.setattr(rules, "GRANTS_PER_ACCOUNT_MAX", 10)
     mailboxes = "", owner.shared.id, owner.target.id
     grants = [make_grant(each, "l", name) for each in mailboxes for name in "abc"]
-    mail.set_rights(owner.name, grants)
+    state = mail.set_rights(owner.name, grants)
+    pages = list_pages(channel, "ListRights", owner, make_principal(owner.name, owner.incarnation))
+    assert [len(each.grants) for each in pages] == [2, 2, 2, 2, 1]
+    assert {each.state for each in pages} == {state}
+    monkeypatch.setattr(handlers, "SCANNED_GRANTS_MAX", 2)
     with pytest.raises(errors.LimitReachedError, match="grantees"):
         owner.grant(owner.shared, "l")
     with pytest.raises(errors.LimitReachedError, match="grants"):
@@ -132,6 +204,23 @@ def test_grants_are_listed_in_pages_and_limited(mail, owner, monkeypatch):
         ({"grantee": grants[0].grantee}, grants[::3]),
     ):
         assert sorted(mail.list_rights(owner.name, **filters), key=str) == sorted(expected, key=str)
+
+
+def test_a_delegate_pages_through_its_mailboxes(mail, channel, owner):
+    """Each visible mailbox appears once, and a subtree has only descendants, of any depth."""
+    owner.grant(owner.shared, "l")
+    child = mail.create_mailbox(owner.name, "child", parent_id=owner.shared.id)
+    grandchild = mail.create_mailbox(owner.name, "grandchild", parent_id=child.id)
+    other = mail.create_mailbox(owner.name, "other", parent_id=owner.hidden.id)
+    owner.grant(other, "l")
+    owner.grant(owner.target, "r")
+
+    def list_ids(**fields):
+        pages = list_pages(channel, "ListMailboxes", owner, make_principal(), **fields)
+        return [[each.id for each in page.mailboxes] for page in pages]
+
+    assert list_ids() == [[owner.shared.id, child.id], [grandchild.id, other.id]]
+    assert list_ids(descendants_of=owner.shared.id) == [[child.id], [grandchild.id]]
 
 
 def test_grants_follow_their_mailbox_and_end_with_it(mail, owner):
@@ -147,6 +236,10 @@ def test_grants_follow_their_mailbox_and_end_with_it(mail, owner):
     [listed] = bob.list_mailboxes(owner.name)
     assert (listed.id, listed.parent_path) == (child.id, ["secret"])
     assert mail.list_rights(owner.name) == [make_grant(child.id, "lrk")]
+    owner.grant(child, "lx")
+    for unchanged in ({}, {"parent_id": owner.hidden.id}):
+        with pytest.raises(errors.RightsMissingError, match="parent mailbox"):
+            bob.update_mailbox(owner.name, child.id, name="renamed", **unchanged)
     owner.grant(None, LETTERS)
     mail.delete_account(owner.name, force=True)
     mail.create_account(owner.name)
@@ -208,6 +301,10 @@ def test_flags_without_their_right_are_not_changed(mail, owner):
     mail.modify_keywords(name, owner.target.uids, replace=both)
     [changed] = bob.modify_keywords(name, owner.target.uids, replace=["x"], deleted=True).changed
     assert (changed.keywords, changed.deleted) == (["$flagged"], False)
+    [changed] = owner.grant(shared, "rw").modify_keywords(name, shared.uids, replace=both).changed
+    assert changed.keywords == ["$flagged"]
+    with pytest.raises(errors.RightsMissingError):
+        owner.grant(shared, "rt").modify_keywords(name, shared.uids, replace=[])
     owner.grant(shared, LETTERS).modify_keywords(name, shared.uids, replace=both)
     [copied] = bob.copy_messages(name, shared.uids, owner.target.id, duplicate=True).copied
     bob.move_messages(name, shared.uids, owner.target.id)
@@ -275,6 +372,38 @@ def test_a_watch_reports_only_visible_changes(mail, owner):
         assert common_pb2.OBJECT_TYPE_ACCOUNT in next(events).change.types
         owner.grant(owner.target, "")
         assert next(events).end.reason == error_pb2.ERROR_REASON_RIGHTS_MISSING
+
+
+def test_changes_name_only_what_a_delegate_can_see(mail, owner):
+    """The right l shows the creation and the renaming of a mailbox, but not its mail."""
+    owner.grant(owner.target, "l")
+    bob = owner.grant(owner.shared, "lr")
+
+    def list_changes_of(change):
+        state = bob.query_messages(owner.name, owner.shared.id).state
+        change()
+        listed = bob.list_changes(owner.name, state).changes
+        return [key for each in listed for key in (*each.created, *each.updated, *each.destroyed)]
+
+    for mailbox in (owner.hidden, owner.target):
+        assert not list_changes_of(functools.partial(mail.append, owner.name, [PUBLIC], mailbox.id))
+    rename = functools.partial(mail.update_mailbox, owner.name)
+    assert not list_changes_of(lambda: rename(owner.hidden.id, name="a"))
+    assert list_changes_of(lambda: rename(owner.target.id, name="b")) == [owner.target.id]
+    owner.grant(None, "l")
+    assert list_changes_of(lambda: mail.create_mailbox(owner.name, "new")) == ["F5"]
+    assert list_changes_of(lambda: mail.delete_mailbox(owner.name, "F5")) == ["F5"]
+    move = functools.partial(mail.move_messages, owner.name, owner.shared.uids, owner.hidden.id)
+    assert sorted(list_changes_of(move)) == [owner.shared.id, owner.shared.message]
+
+
+def test_a_handler_that_skips_its_rule_returns_nothing(channel, owner, monkeypatch):
+    """The guard fails the call, whatever the handler has read."""
+    monkeypatch.setattr(guard._ReadCheck, "__call__", lambda *_: None)
+    for rpc in ("GetMessage", "DownloadBlob"):
+        fields = {"message_id": owner.hidden.message}
+        request = build_request(rpc, owner.name, make_principal(), fields)
+        assert call_stub(channel, rpc, request)[0] == "INTERNAL_ERROR"
 
 
 def test_a_query_that_waits_is_checked_again(owner, monkeypatch):

@@ -267,6 +267,9 @@ async def test_a_group_without_its_incarnation_is_named_as_the_cause(site, admin
             await call
     with pytest.raises(errors.MailboxNotFoundError):
         await view.get_mailbox(BEN, "INBOX")
+    principal.groups.extend((await admin.resolve_user(ANNA)).principal.groups)
+    with pytest.raises(errors.RightsMissingError):
+        await admin.for_principal(principal).update_mailbox(HELP, "INBOX", sort_order=1)
 
 
 async def test_a_listing_omits_internal_accounts_on_request(site, admin):
