@@ -255,6 +255,18 @@ def test_private_mail_is_not_undeleted_into_a_shared_inbox(mail, owner):
     assert mail.undelete_messages(owner.name, [owner.hidden.message], to=owner.target.id).messages
 
 
+def test_an_append_without_a_target_needs_rights_in_the_inbox(channel, mail, owner):
+    """The rights in other mailboxes do not count."""
+    fields = {"messages": [{"content": {"raw": PUBLIC}}]}
+    for mailbox, expected in (
+        (owner.shared, "MAILBOX_NOT_FOUND"),
+        (mail.get_mailbox(owner.name, "INBOX"), "OK"),
+    ):
+        owner.grant(mailbox, "i")
+        request = build_request("AppendMessages", owner.name, make_principal(), fields)
+        assert call_stub(channel, "AppendMessages", request)[0] == expected
+
+
 def test_a_denial_is_reported_at_the_level_accepted(mail, owner, monkeypatch):
     """Neither the write of a delegate nor a change of rights is acknowledged before its commit."""
     policy = cluster_pb2.LevelPolicy(allow_accepted=True)

@@ -149,7 +149,6 @@ CASES = [
     Case("UploadBlob", "i", lambda _: {"header": UPLOAD}),
     Case("UploadBlob", "", lambda _: {"header": {**UPLOAD, "ignore_quota": True}}, OWNER),
     Case("AppendMessages", "i", _append),
-    Case("AppendMessages", "i", lambda _: {"messages": [{"content": {"raw": PUBLIC}}]}, ACCOUNT),
     Case("AppendMessages", "ri", lambda m: _append(m.account.target, blob_id=m.blob), ACCOUNT),
     Case("AppendMessages", "", lambda m: _append(m, uid=99), OWNER),
     Case("AppendMessages", "", lambda m: {**_append(m), "ignore_quota": True}, OWNER),
