@@ -96,6 +96,7 @@ class Rejoin:
         )
         # The last request that this leader has answered, by sender.
         self._last_request_by_sender: dict[RaftNode, int] = {}
+        self._last_queried_leader: RaftNode | None = None
         self.next_query_s = float("-inf")  # The time at which the query is sent again.
 
     # ---- the rejoining replica -------------------------------------------------------------------
@@ -117,12 +118,27 @@ class Rejoin:
             proven = self._appends.get_proven_index(raft.term)
             if proven and raft.leader_node is not None:
                 self._appends.acknowledge(raft.leader_node, proven)
-        elif environment.now >= self.next_query_s:
+        elif environment.now >= self.next_query_s or self._has_new_unlisted_leader():
+            self._last_queried_leader = raft.leader_node
             wait_s = self._turn.request(environment.now)
             self.next_query_s = environment.now + (wait_s or raft.settings.heartbeat_s)
-            for node in () if wait_s else raft.voters:
+            for node in () if wait_s else self._list_queried():
                 request = raft_pb2.RecallRequest(request=self._request)
                 raft.send(node.id, recall_request=request)
+
+    def _has_new_unlisted_leader(self) -> bool:
+        leader = self._raft.leader_node
+        return leader not in (None, self._last_queried_leader, *self._raft.voters)
+
+    def _list_queried(self) -> tuple[RaftNode, ...]:
+        """Return the other voters, and a leader that an outdated configuration does not list.
+
+        That leader would otherwise rely on the lost acknowledgements, and never send the log again.
+        """
+        leader = self._raft.leader_node
+        if leader is None or leader in self._raft.voters:
+            return self._raft.voters
+        return (*self._raft.voters, leader)
 
     def on_reply(self, sender: RaftNode, term: int, reply: raft_pb2.RecallReply) -> None:
         if self._raft.journal.rejoining and reply.request == self._request:
