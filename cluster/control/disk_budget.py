@@ -159,7 +159,7 @@ class DiskBudget:
     def get_available(self, node: int, floor: Floor = get_repair_floor) -> float:
         """Return the space for further copies on a node.
 
-        A node that has never reported has no limit, but a move to it waits for its first report.
+        A node that has never reported has no limit, but a copy to it waits for its first report.
         """
         report = self._observed.reports.get(node)
         if report is None or not report.disk_total_bytes:

@@ -250,6 +250,9 @@ def _begin(
         return _report_wait(job, "waiting for the previous split to finish")
     if shortage := observed.budget.waiting.get(job.id):
         return _report_wait(job, shortage.activity)
+    # A new controller has no limit for a node that it has not heard from.
+    if any(get_node_number(each) not in observed.reports for each in leader.configuration.voters):
+        return _report_wait(job, "waiting for the nodes to report their free disk space")
     begin = BeginSplit(split_slot=job.spec.split.split_slot)
     return _build_step(leader, SplitCommand(child=job.spec.split.child_shard, begin=begin))
 

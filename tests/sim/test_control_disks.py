@@ -6,6 +6,7 @@ MAILRAFT_SIM_SEEDS and MAILRAFT_SIM_SEED0 select more histories.
 from __future__ import annotations
 
 from collections import Counter
+from dataclasses import replace
 from random import Random
 
 import pytest
@@ -14,7 +15,10 @@ from tests.sim.test_control import HOSTS, SEED0, SEEDS, disturb, random_operator
 
 from mailraft.cluster.control import trends
 from mailraft.cluster.control.disk_budget import DiskBudget
+from mailraft.cluster.control.observed import ChangeSplitAction
+from mailraft.cluster.control.plan import plan
 from mailraft.internal.v1 import meta_pb2
+from mailraft.node.common.interfaces import get_node_number
 from mailraft.v1 import job_pb2
 from mailraft.v1.job_pb2 import JOB_STATE_CANCELLED, JOB_STATE_SUCCEEDED
 
@@ -179,6 +183,28 @@ def test_a_job_waits_for_space_and_resumes(kind):
     assert len(world.shard_replicas(1)) >= 3
     resize(world, 1_000, node)
     world.run_until(lambda: world.job(job).state == JOB_STATE_SUCCEEDED, 200, "finished")
+
+
+def test_a_split_waits_for_the_first_report_of_each_node():
+    """A new controller must not take a disk of which it knows nothing for an empty one."""
+    world = make_world(3, 1, 1_000)
+    resize(world, 200, *world.disks)
+    world.step()
+    world.begin(job_pb2.JobSpec(split={"shard": 1, "split_slot": 9}))
+    world.run(5)
+    observed = world.observations()
+    for report in observed.reports.values():
+        report.disk_total_bytes = 1_000 * MIB
+        report.disk_free_bytes = 900 * MIB
+    follower = min(observed.reports.keys() - {get_node_number(world.groups[1].leader)})
+    others = {node: each for node, each in observed.reports.items() if node != follower}
+
+    def begins(reports):
+        actions = plan(replace(observed, reports=reports), balance=False)
+        return any(isinstance(each, ChangeSplitAction) for each in actions)
+
+    assert begins(observed.reports)
+    assert not begins(others)
 
 
 def test_a_waiting_move_yields_to_a_replacement():

@@ -35,6 +35,7 @@ class WitnessWorld(ControlWorld):
 
     def __init__(self, seed: int) -> None:
         super().__init__(seed, ("", "", ""), SHARDS, witnesses=[WITNESS])
+        self._moving_pairs: set[int] = set()  # These shards had two voters when a move began.
 
     @property
     def shards(self) -> list[SimGroup]:
@@ -60,8 +61,13 @@ class WitnessWorld(ControlWorld):
         voters = group.configuration.voters
         if sum(not is_witness(each) for each in voters) < 2:
             raise PropertyError(f"two full replicas: a change leaves {group}")
+        is_moving = any(each.spec.move.shard == group.id for each in self.open_jobs)
+        if len(voters) == 2 and group.configuration.learners and is_moving:
+            self._moving_pairs.add(group.id)  # A cancelled promotion has left it with two.
         if len(voters) > 2:
             super()._check_voters(group, sent_step)
+        elif len(group.committed.voters) > 2 and group.id in self._moving_pairs:
+            self._moving_pairs.remove(group.id)
         elif len(group.committed.voters) > 2:
             [removed] = set(group.committed.voters) - set(voters)
             if not is_witness(removed) or self.map.nodes[get_node_number(removed) - 1].witness:
