@@ -508,6 +508,9 @@ UNGATED: Mapping[str, str] = MappingProxyType(
         "mailraft.internal.v1.ReportResponse.backup_status": "it only raises alarms",
         "mailraft.internal.v1.ReportResponse.limited_accounts": "it only raises an alarm",
         "mailraft.internal.v1.ReportResponse.full_suppression_lists": "it only raises an alarm",
+        "mailraft.internal.v1.RenewStoreTokenResponse.disk_id": (
+            "without it, a majority of replaced disks is taken for a copy of the cluster"
+        ),
         "mailraft.internal.v1.RenewStoreTokenResponse.time_ms": (
             "without it, a backup is dated by the backup host"
         ),

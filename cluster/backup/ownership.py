@@ -17,7 +17,7 @@ import logging
 import secrets
 import time
 from collections.abc import Collection, Mapping
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, field
 from typing import TYPE_CHECKING
 
 from mailraft.cluster.backup.cluster_clock import ClusterClock
@@ -46,6 +46,7 @@ class _OwnerRecord:
     store_id: str
     token: str = ""
     nodes: Collection[int] = ()  # The nodes that have stored the token.
+    disks: Mapping[str, str] = field(default_factory=dict)  # Their disk IDs, by node number.
 
 
 class StoreOwnership:
@@ -85,7 +86,8 @@ class StoreOwnership:
         has_silent_holders = any(e in members and e not in responses for e in record.nodes)
         # A token on a minority could be lost, and a silent node may know that this is a copy.
         if 2 * len(responses) > len(members) and (is_known or not has_silent_holders):
-            record = _OwnerRecord(record.store_id, token, sorted(responses))
+            disks = {str(node): each.disk_id for node, each in responses.items()}
+            record = _OwnerRecord(record.store_id, token, sorted(responses), disks)
             sealed = seal(BackupFileKind.OWNER, json.dumps(asdict(record)).encode())
             await call_store(store, store.put, format_owner_name(cluster_id), sealed)
         self._token, self._renewed_s = record.token, time.monotonic()
@@ -103,15 +105,26 @@ def check_no_conflict(store: BackupStore, cluster_id: str) -> None:
 
 def _is_denied(record: _OwnerRecord, responses: Mapping[int, pb.RenewStoreTokenResponse]) -> bool:
     """Return whether nodes lack the token for another reason than the loss of their disks."""
-    denials = [responses[node] for node in record.nodes if node in responses]
-    return any(each.knows_store for each in denials) or 2 * len(denials) > len(record.nodes)
+    denials = {node: responses[node] for node in record.nodes if node in responses}
+    if any(each.knows_store for each in denials.values()):
+        return True
+    # A copy that was made before the first backup has the same disks, but no token at all.
+    unexplained = [n for n, each in denials.items() if not _is_replaced(record, n, each.disk_id)]
+    return 2 * len(unexplained) > len(record.nodes)
+
+
+def _is_replaced(record: _OwnerRecord, node: int, disk_id: str) -> bool:
+    """Return whether a node is known to have another disk than the one that stored the token."""
+    earlier_id = record.disks.get(str(node), "")
+    return bool(earlier_id and disk_id) and earlier_id != disk_id
 
 
 def _read_owner(store: BackupStore, cluster_id: str) -> _OwnerRecord:
     name = format_owner_name(cluster_id)
     try:
         fields = json.loads(unseal(BackupFileKind.OWNER, name, store.get(name)))
-        return _OwnerRecord(fields["store_id"], fields["token"], fields["nodes"])
+        disks = fields.get("disks", {})  # Releases before 1.1.0 do not record them.
+        return _OwnerRecord(fields["store_id"], fields["token"], fields["nodes"], disks)
     except DamagedBackupError as error:  # The file contains no mail, and must not stop backups.
         log.warning("replacing the owner file of the backup store: %s", error)
     except NotStoredError:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 import json
 import re
 import threading
@@ -11,6 +12,7 @@ from pathlib import Path
 from mailraft.common import private_files
 from mailraft.internal.v1 import backup_service_pb2 as pb
 from mailraft.node.engine.files import sectors
+from mailraft.node.engine.store import DATABASE_DIRECTORY
 from mailraft.wire import errors
 
 FILE_NAME = "backup-tokens.json"
@@ -25,6 +27,8 @@ class StoreTokens:
 
     def __init__(self, directory: Path) -> None:
         self._path, self._mutex = directory / FILE_NAME, threading.Lock()
+        # RocksDB writes a random ID into this file when it creates a database.
+        self._identity_path = directory / DATABASE_DIRECTORY / "IDENTITY"
 
     def renew(self, request: pb.RenewStoreTokenRequest) -> pb.RenewStoreTokenResponse:
         """Record a new token durably. This method blocks. Raises BadFieldError or OSError."""
@@ -50,7 +54,14 @@ class StoreTokens:
             knows_store=knows_store or knows_token,
             knows_token=knows_token,
             time_ms=time.time_ns() // 1_000_000,
+            disk_id=self._read_disk_id(),
         )
+
+    def _read_disk_id(self) -> str:
+        try:
+            return hashlib.sha256(self._identity_path.read_bytes()).hexdigest()[:32]
+        except OSError:
+            return ""
 
     def _load(self) -> dict[str, list[str]]:
         if sectors.is_unreadable(self._path):

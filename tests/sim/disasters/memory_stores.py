@@ -50,6 +50,8 @@ class DirectoryMemoryBackend(MemoryBackend):
         number = str(len(_rows))
         _rows[number] = self
         (path / _NAME).write_text(number)
+        if not (path / "IDENTITY").exists():
+            (path / "IDENTITY").write_text(number)
 
 
 async def _read(database: Path, *selection: str) -> AsyncGenerator[tuple[int, bytes], None]:

@@ -606,21 +606,27 @@ class RenewStoreTokenResponse(_message.Message):
     KNOWS_STORE_FIELD_NUMBER: _builtins.int
     KNOWS_TOKEN_FIELD_NUMBER: _builtins.int
     TIME_MS_FIELD_NUMBER: _builtins.int
+    DISK_ID_FIELD_NUMBER: _builtins.int
     knows_store: _builtins.bool
     """Whether the node had any token of this store, and whether it had `current_token`."""
     knows_token: _builtins.bool
     time_ms: _builtins.int
     """The node's wall-clock time, by which backups are dated. 0 before release 0.7.0."""
+    disk_id: _builtins.str
+    """Identifies the node's store. A copy of the data directory has the same ID, and a replaced disk
+    has a new one. It is empty if it is unknown, and before release 1.1.0.
+    """
     def __init__(
         self,
         *,
         knows_store: _builtins.bool = ...,
         knows_token: _builtins.bool = ...,
         time_ms: _builtins.int = ...,
+        disk_id: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["knows_store", b"knows_store", "knows_token", b"knows_token", "time_ms", b"time_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["disk_id", b"disk_id", "knows_store", b"knows_store", "knows_token", b"knows_token", "time_ms", b"time_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -25,6 +25,7 @@ from mailraft.cluster.backup.stores.bucket import BucketStore
 from mailraft.cluster.backup.stream import LogArchiver
 from mailraft.internal.v1 import backup_service_pb2 as pb
 from mailraft.node.admin.store_tokens import TOKENS_MAX, StoreTokens
+from mailraft.node.engine.store import NodeStore
 from mailraft.v1 import cluster_pb2
 from memory_bucket import MemoryBucket
 
@@ -128,6 +129,27 @@ async def test_an_empty_disk_is_no_conflict_however_often_it_is_asked(
     await StoreOwnership(nodes, store).confirm()
     with pytest.raises(StoreSharedError):
         await StoreOwnership(copied, store).confirm()
+
+
+async def test_replaced_disks_are_told_from_an_early_copy(
+    nodes: TokenNodes, store: BackupStore
+) -> None:
+    """In both cases no node has a token, but only the copy has the disks that once stored it."""
+
+    def replace_disks() -> None:
+        for number in nodes.running:
+            directory = nodes.directory / str(number)
+            shutil.rmtree(directory)
+            NodeStore.open(directory, cluster_id=CLUSTER, node=number).close()
+
+    replace_disks()
+    copied = nodes.copy()
+    await StoreOwnership(nodes, store).confirm()
+    with pytest.raises(StoreSharedError):
+        await StoreOwnership(copied, store).confirm()
+    replace_disks()
+    for _ in range(2):
+        await StoreOwnership(nodes, store).confirm()
 
 
 async def test_a_copy_is_refused_after_most_nodes_were_removed(
