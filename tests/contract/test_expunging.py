@@ -150,10 +150,12 @@ def test_undelete_by_time_and_mailbox(mail: Driver, alice: str) -> None:
 
 
 def test_undelete_from_a_deleted_mailbox_uses_the_inbox(mail: Driver, alice: str) -> None:
-    """A message whose mailbox was deleted is restored to the INBOX."""
+    """A message whose mailbox was deleted is restored to the INBOX, within that one's window."""
+    mail.run(UpdateMailbox(alice, OTHER, rule=MailboxRetention(undelete_window_ms=2 * WINDOW_MS)))
     mail.run(Move(alice, Selector(("4",)), OTHER, source=INBOX))
     mail.run(DeleteMailbox(alice, OTHER, force=True))
     assert list_ids(mail, INBOX) == ["1", "2", "3"]
+    mail.set_clock(START_MS + WINDOW_MS + DAY_MS)
     assert expect_success(mail.run(Undelete(alice, ("4",)))[0]).restored == ("4",)
     assert list_ids(mail, INBOX) == ["1", "2", "3", "4"]
     mail.audit()

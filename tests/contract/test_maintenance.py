@@ -110,7 +110,9 @@ def test_a_replaced_retention_rule_expunges_nothing(mail: Driver, alice: str) ->
         DeleteMailbox(alice, "3"),
     )
     mail.set_clock(START_MS + DAY_MS)
-    mail.run_maintenance()
+    steps = mail.run_maintenance()
+    if isinstance(mail, ApplyDriver):  # On a node, the accounts of other tests have tasks too.
+        assert steps == 1, "only the rule of the INBOX has a task"
     mail.audit()
     assert (list_ids(mail, INBOX), list_ids(mail, OTHER)) == (["1"], ["1"])
     mail.set_clock(START_MS + 9 * DAY_MS)

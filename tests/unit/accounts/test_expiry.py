@@ -103,6 +103,22 @@ def test_mail_waits_until_it_can_be_undeleted(either):
     either.count_after(AGE_MS + HOUR_MS)
     assert either.count_after(HOUR_MS) == 0
     assert len(either.call("undelete_messages", ids).messages) == 2
+    # A limit on the number of messages does not wait.
+    either.call("expunge_messages", ids)
+    either.add(count=2)
+    either.call("update_mailbox", TRASH, retention=Retention(max_messages=1))
+    assert either.count_after(0) == 1
+
+
+@pytest.mark.parametrize(("inbox_window_ms", "remaining"), [(AGE_MS, 1), (0, 0)])
+def test_mail_waits_if_any_of_its_mailboxes_would_keep_it(node, inbox_window_ms, remaining):
+    """The Trash keeps nothing for undeletion, so the message's other mailbox decides."""
+    node.call("update_account", max_bytes=len(RAW), undelete_window_ms=2 * AGE_MS)
+    node.call("expunge_messages", node.add())
+    node.call("copy_messages", node.add("INBOX"), TRASH)
+    node.call("update_mailbox", TRASH, retention=Retention(undelete_window_ms=0))
+    node.call("update_mailbox", "INBOX", retention=Retention(undelete_window_ms=inbox_window_ms))
+    assert node.count_after(AGE_MS) == remaining
 
 
 def test_a_frozen_account_is_left_alone(either):
