@@ -184,16 +184,25 @@ class RecoveryNode:
     async def force(self, chosen: pb.SurveyedReplica | None) -> pb.ForceResponse:
         """Force the chosen copy as the command line does. Raises MailraftError."""
         assert chosen is not None
-        return await self.service.force_group(
-            pb.ForceRequest(
-                cluster_id=CLUSTER,
-                group=GROUP,
-                replica_id=chosen.replica_id,
-                last_index=chosen.last_index,
-                last_term=chosen.last_term,
-                copy=chosen.copy,
-            )
+        request = pb.ForceRequest(
+            cluster_id=CLUSTER,
+            group=GROUP,
+            replica_id=chosen.replica_id,
+            last_index=chosen.last_index,
+            last_term=chosen.last_term,
+            copy=chosen.copy,
         )
+        flushed_voters = []
+        wait_durable = self.runtime.wait_durable
+
+        async def flush() -> None:
+            await wait_durable()
+            flushed_voters.append(self.store.measure_extent(GROUP).configuration.voters)
+
+        with mock.patch.object(self.runtime, "wait_durable", flush):
+            response = await self.service.force_group(request)
+        assert flushed_voters[-1:] == [(response.replica_id,)], "the result was not flushed"
+        return response
 
 
 @asynccontextmanager
@@ -360,6 +369,11 @@ async def test_a_copy_that_cannot_be_read_changes_nothing(
         with pytest.raises(errors.DataLossError, match=r"nothing has changed: .*Corruption"):
             await node.force(damaged)
         assert node.store.measure_extent(GROUP) == before
+        damaged.copy = "missing"
+        with pytest.raises(
+            errors.DataLossError, match=r"of s1 in missing .* no copy named missing"
+        ):
+            await node.force(damaged)
         assert len(quarantine.list_retained(directory)) == 2
         await node.force(live)
         await wait_until(lambda: node.replicas[GROUP].leadership.leading)
@@ -498,4 +512,5 @@ def test_a_replayed_replica_has_the_rows_of_its_whole_log(
         kept = KeptStore(directory / "db")
         with closing(kept), closing(ReplayedReplica(kept, GROUP)) as replayed:
             scans.append(list(replayed.scan(b"\x01", b"\xff")))
+            assert list(replayed.scan(b"\x01", b"\xff", reverse=True)) == scans[-1][::-1]
     assert scans[0] == scans[1] != []

@@ -49,7 +49,9 @@ def recovery_stub(nodes: ThreeNodes, number: int) -> Any:
 async def survey(nodes: ThreeNodes, number: int) -> pb.SurveyedReplica:
     """Return a node's survey of its replica of the only shard."""
     request = pb.SurveyRequest(cluster_id=nodes.map.cluster_id)
-    [surveyed_replica] = (await recovery_stub(nodes, number).Survey(request)).replicas
+    response = await recovery_stub(nodes, number).Survey(request)
+    assert (response.node_id, response.epoch) == (number, nodes.map.epoch)
+    [surveyed_replica] = response.replicas
     assert isinstance(surveyed_replica, pb.SurveyedReplica)
     return surveyed_replica
 
@@ -122,6 +124,7 @@ async def test_a_forced_replica_serves_its_data_and_accepts_writes(
     response = await force(nodes, 1, surveyed_replica)
     assert response == await force(nodes, 1, surveyed_replica)
     assert response.replica_id == forcing.successor_id(surveyed_replica.replica_id)
+    assert list(response.configuration.voters) == [response.replica_id]
     await wait_until(lambda: nodes.leader == 1)
     assert await count_messages(nodes) == 10
     async with nodes.client() as mail:

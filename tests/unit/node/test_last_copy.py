@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from contextlib import closing
+from contextlib import closing, nullcontext
 from pathlib import Path
 from types import SimpleNamespace
-from unittest.mock import AsyncMock, Mock
+from unittest.mock import AsyncMock, Mock, patch
 
 import pytest
 
@@ -15,7 +15,7 @@ from mailraft.node.common.throttle import BackgroundBudget, Throttle
 from mailraft.node.engine.files import quarantine
 from mailraft.node.engine.store import NodeStore
 from mailraft.node.repair.copies import SurveyResult
-from mailraft.node.repair.quarantine_release import QuarantineRelease
+from mailraft.node.repair.quarantine_release import COMPLETE_CHECKS, QuarantineRelease
 from mailraft.node.repair.verification import ReplicaVerifier
 from mailraft.wire import errors
 
@@ -116,3 +116,47 @@ async def test_a_quarantine_is_deleted_early_only_if_that_is_necessary_and_safe(
         assert await release.run_round((), is_in_the_way=is_in_the_way) is is_released
     assert (quarantine.read_reason(tmp_path) is None) is is_released
     assert reasons_at_flush == ["a table is damaged"] * is_released
+
+
+@pytest.mark.parametrize(
+    "obstacle", ["", "stopped", "no leader", "lagging", "unsearched", "rejoining"]
+)
+async def test_a_quarantine_is_deleted_after_consecutive_complete_checks(
+    tmp_path: Path, obstacle: str
+) -> None:
+    """Any sign that a replica may lack something keeps it, and restarts the count."""
+    status = SimpleNamespace(leader=2, commit_index=9, deferred_entries=2)
+    replica = SimpleNamespace(is_witness=False, applied_index=7)
+    with closing(NodeStore.open(tmp_path, cluster_id="c1", node=1)) as store:
+        store.create_group(GROUP, REPLICA, INITIAL_CONFIGURATION)
+        runtime = Mock(store=store, replicas={GROUP: replica}, wait_durable=AsyncMock())
+        runtime.host.status.return_value = status
+        runtime.copy_space.measure_available_bytes.return_value = 1 << 40
+        repairer = Mock(missing={})
+        release = QuarantineRelease(
+            tmp_path,
+            view=Mock(),
+            runtime=runtime,
+            digests=Mock(are_bodies_missing=lambda _: False),
+            copies=Mock(survey=AsyncMock(return_value=SurveyResult())),
+            bodies=repairer,
+            have_peers_verified=AsyncMock(return_value=False),
+        )
+        await release.begin("a table is damaged")
+        obstacles = {
+            "": nullcontext(),
+            "stopped": patch.object(runtime.host, "status", return_value=None),
+            "no leader": patch.object(status, "leader", 0),
+            "lagging": patch.object(replica, "applied_index", 6),
+            "unsearched": patch.object(repairer, "has_searched", return_value=False),
+            "rejoining": patch.object(store, "is_lost", return_value=True),
+        }
+        for _ in range(COMPLETE_CHECKS - 1):
+            assert not await release.run_round((), is_in_the_way=False)
+        with obstacles[obstacle]:
+            assert await release.run_round((), is_in_the_way=False) is not bool(obstacle)
+        if obstacle:
+            for number in range(1, COMPLETE_CHECKS + 1):
+                is_released = await release.run_round((), is_in_the_way=False)
+                assert is_released == (number == COMPLETE_CHECKS)
+    assert quarantine.read_reason(tmp_path) is None

@@ -19,7 +19,7 @@ from tests.unit.node.test_body_match import (
 
 from engine_machines import GROUP, INITIAL_CONFIGURATION, REPLICA
 from mailraft.internal.v1 import record_pb2, repair_pb2, snapshot_pb2
-from mailraft.node.common.interfaces import AppendEntries, Entry, EntryKind
+from mailraft.node.common.interfaces import AppendEntries, Entry, EntryKind, LogCorruptError
 from mailraft.node.common.throttle import BackgroundBudget, Throttle
 from mailraft.node.engine import keys
 from mailraft.node.engine.snapshot import SnapshotDamagedError
@@ -114,6 +114,7 @@ async def test_a_body_is_given_up_only_after_current_answers(node):
     node.responses = {2: SILENCE, 3: NOTHING}
     await node.run_round()
     assert not node.has_given_up()
+    assert node.repairer._list_members(GROUP) == [3, 2], "a silent peer is asked last"
     node.responses[2] = NOTHING
     await node.run_round()
     assert node.has_given_up()
@@ -233,6 +234,24 @@ async def test_a_receiver_looks_for_the_omitted_bodies_at_once(node):
     async with node.guard.check_omitted(GROUP, {POSITION: b""}):
         pass
     assert not node.repairer.has_searched(GROUP, 1)
+
+
+@pytest.mark.parametrize("is_reported_by_key", [False, True])
+async def test_a_report_stays_until_its_body_was_examined(node, monkeypatch, is_reported_by_key):
+    """A damaged table can prevent that, and the replica must not count as searched meanwhile."""
+    node.repairer.missing.remove(GROUP, POSITION)
+    if is_reported_by_key:
+        node.repairer.report_key(keys.body(GROUP, node.store.generation(GROUP), *POSITION))
+    else:
+        node.repairer.report(GROUP, POSITION)
+    assert node.repairer.is_unchecked(GROUP)
+    with monkeypatch.context() as patch:
+        patch.setattr(body_match, "is_needed", Mock(side_effect=LogCorruptError("a bad table")))
+        await node.run_round()
+    assert node.repairer.is_unchecked(GROUP)
+    await node.run_round()
+    assert not node.repairer.is_unchecked(GROUP)
+    assert list(node.repairer.missing.get(GROUP)) == [POSITION]
 
 
 async def test_every_body_of_a_long_list_is_sought(node, monkeypatch):

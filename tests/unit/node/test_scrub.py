@@ -54,6 +54,7 @@ class ScrubFixture:
         self.stopped: list[GroupId] = []
         self.copies_written = 0
         self.gives_up = True
+        self.passes_when_settled: list[int] = []
         self.store = NodeStore.open(directory, cluster_id="c1", node=1)
         self.store.on_damage(self.on_file_damage)
         if not self.store.groups():
@@ -104,7 +105,7 @@ class ScrubFixture:
         """Do nothing, because nothing is repaired."""
 
     async def settle(self) -> None:
-        """Do nothing, because nothing is repaired."""
+        self.passes_when_settled.append(self.scrub.state.passes)
 
     def is_condemned(self, _group: GroupId) -> bool:
         return self.gives_up
@@ -161,6 +162,36 @@ async def test_an_intact_store_is_read_completely(fixture: ScrubFixture) -> None
     )
     assert state.completed_bytes > 2 * rows
     assert state.errors == 0
+    assert fixture.passes_when_settled == [0], "a pass counts only after its repairs"
+
+
+@pytest.mark.parametrize(
+    ("bytes_per_s", "delay_s", "passes"), [(1 << 40, 0, 1), (1 << 40, 3_600, 0), (0, 0, 0)]
+)
+async def test_a_pass_begins_by_itself_when_it_is_due(
+    fixture: ScrubFixture,
+    monkeypatch: pytest.MonkeyPatch,
+    bytes_per_s: int,
+    delay_s: float,
+    passes: int,
+) -> None:
+    """It waits after a start and after the previous pass, and a rate of 0 disables it."""
+    monkeypatch.setattr(scrubbing, "FIRST_PASS_DELAY_S", delay_s)
+    scrub = fixture.make_scrub(bytes_per_s)
+    for _ in range(2):
+        await scrub._run_round()
+    assert scrub.state.passes == passes
+
+
+async def test_a_problem_that_does_not_recur_is_not_damage(
+    fixture: ScrubFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A file may have been replaced while it was read, so it is read once more."""
+    results = iter([False, True])
+    monkeypatch.setattr(fixture, "_is_copy_intact", lambda: next(results))
+    scrub = fixture.make_scrub()
+    await scrub.run_pass()
+    assert (scrub.state.errors, fixture.copies_written) == (0, 0)
 
 
 @pytest.mark.parametrize("pattern", ["db/*.sst", "db/*.blob", "db/*.log", "db/MANIFEST-*"])
@@ -317,10 +348,11 @@ async def test_a_stopped_replica_is_checked_immediately(fixture: ScrubFixture) -
     assert record is not None
     fixture.overwrite(keys.LOG, key, record.replace(b"payload", b"paylobd"))
     fixture.stopped = [GROUP]
-    await fixture.scrub._check_stopped()
+    await fixture.scrub._run_round()
     assert "log entry 9" in fixture.replicas.pop(GROUP)
-    await fixture.scrub._check_stopped()
+    await fixture.scrub._run_round()
     assert not fixture.replicas
+    assert fixture.scrub.state.passes == 0
 
 
 @pytest.mark.parametrize("during", ["files", "rows"])

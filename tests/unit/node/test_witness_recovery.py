@@ -164,6 +164,10 @@ async def test_the_messages_of_the_witness_are_recovered(
             await force(node, witness, conflicting.index, entries[-1])
         with pytest.raises(errors.JobConflictError, match="has changed"):
             await force(node, witness, conflicting.index - 1, entries[-2])
+        # Entries that the replica has applied are never replaced.
+        refusal = "does not continue" if quarantined else "has applied more entries"
+        with pytest.raises(errors.MailraftError, match=refusal):
+            await force(node, witness, entries[1].index, entries[-1])
         await force(node, witness, conflicting.index - 1, entries[-1])
     async with running(tmp_path / "n1") as node:
         await wait_until(lambda: node.replicas[GROUP].leadership.leading)
