@@ -98,6 +98,11 @@ def find_ancestor(commits: int) -> str:
     return (ancestor or _run_git("hash-object", "-t", "tree", os.devnull)).strip()
 
 
+def find_last_commit(path: Path) -> str:
+    """Return the latest commit that has changed a file, or HEAD if none has."""
+    return _run_git("log", "-n1", "--format=%H", "--", str(path)).strip() or "HEAD"
+
+
 def read_changes(base: str, places: Sequence[str] = ()) -> list[ChangedFile]:
     """Return the files of the working tree that differ from a revision.
 

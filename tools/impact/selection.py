@@ -13,7 +13,7 @@ from tools.impact import changes
 from tools.impact.candidates import CandidateFinder, Candidates, interleave
 from tools.impact.changes import ChangedFile
 from tools.impact.definitions import MODULE
-from tools.suites import advice
+from tools.impact.execution_map import MAP
 
 # This many known tests of a change come before the first guess.
 TRUSTED_TESTS = 3
@@ -87,11 +87,8 @@ def select_tests(
 
 
 def list_edited_tests(finder: CandidateFinder) -> list[str]:
-    """Return the tests that differ from main, or none if this clone has no such branch."""
-    try:
-        base = advice.find_merge_base(None)
-    except ValueError:
-        return []
-    files = [each for each in changes.read_changes(base) if each.path.endswith(".py")]
+    """Return the tests that have changed since the map was last committed."""
+    edited = changes.read_changes(changes.find_last_commit(MAP), ["tests"])
+    files = [each for each in edited if each.path.endswith(".py")]
     keys = [f"{file.path}::{name}" for file in files for name in file.list_definitions()]
     return list(filter(finder.is_test, keys))

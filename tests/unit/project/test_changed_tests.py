@@ -295,19 +295,21 @@ def test_no_test_starts_after_the_deadline(repository):
 
 
 @pytest.mark.slow
-def test_a_refresh_records_only_new_tests_and_survives_failures(repository):
+def test_a_refresh_records_only_changed_tests_and_survives_failures(repository):
     """A failed test keeps what it has executed, and a file that crashes stays unrecorded."""
     repository.write(
         "tests/unit/test_new.py", "from shop import quota\ndef test_new(): 1 / (quota.unused() - 1)"
     )
     repository.write("tests/unit/test_crash.py", "import os\ndef test_crash(): os._exit(0)")
+    repository.edit(QUOTA_TESTS, "assert not quota.fits(11)", "pass")
+    repository.commit()
     run = repository.run_python("-m", "tools.impact", "record")
     assert run.returncode == 1
     assert "has 7 of 8 tests" in run.stdout
     assert "test_pages.py" not in run.stdout
     entries = read_map(inventory.list_tests()).entries
     assert entries["shop/quota.py::unused"].tests == ("tests/unit/test_new.py::test_new",)
-    assert len(entries["shop/quota.py::fits"].tests) == 2
+    assert entries["shop/quota.py::fits"].tests == (f"{QUOTA_TESTS}::test_fits",)
 
 
 @pytest.mark.slow

@@ -58,7 +58,7 @@ def test_directory_name_with_spaces(invocation: tuple[str, str], tmp_path: Path)
 def test_a_suite_is_chosen_by_name(suite: str, status: int, output: str) -> None:
     """`make test` runs a suite with its variables, or a level, but no other target."""
     # With these variables, the recipes need no virtual environment and only print their commands.
-    variables = ["VENV=", "BIN=echo ", "SEEDS=7", "PIGEONHOLE="]
+    variables = ["VENV=", "BIN=echo ", "SEEDS=7", "PIGEONHOLE=", "SINCE="]
     command = ["make", "test", *f"SUITE={suite}".split(), *variables]
     result = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
     assert result.returncode == status
