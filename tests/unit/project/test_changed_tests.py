@@ -7,7 +7,7 @@ from tools.impact import __main__ as command
 from tools.impact import changes, chosen_tests, inventory
 from tools.impact.candidates import CandidateFinder, Candidates
 from tools.impact.execution_map import MAP, read_map
-from tools.impact.selection import Change, find_changes, select_tests
+from tools.impact.selection import Change, find_changes, list_edited_tests, select_tests
 
 from sample_repository import SampleRepository
 
@@ -213,6 +213,18 @@ def test_a_clean_checkout_has_changes(repository):
     assert choose(changes.find_base(None))[0] == "fits full"
     assert choose(changes.find_base("HEAD"))[0] == ""
     assert choose(changes.find_ancestor(30))[0] == "body count fits full model title"
+
+
+def test_a_test_counts_as_edited_until_the_map_is_committed(repository):
+    """Its recording is outdated, even if the edit was merged long ago."""
+    repository.edit(QUOTA_TESTS, "fits(11)", "fits(12)")
+    repository.commit()
+    tests = inventory.list_tests()
+    finder = CandidateFinder(tests, read_map(tests))
+    assert list_edited_tests(finder) == [f"{QUOTA_TESTS}::test_full"]
+    repository.edit(MAP, "Written", "Refreshed")
+    repository.commit()
+    assert list_edited_tests(finder) == []
 
 
 def test_a_popular_function_does_not_displace_other_changes():
