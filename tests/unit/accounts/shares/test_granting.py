@@ -118,6 +118,7 @@ async def test_a_session_verifies_its_groups(client):
         with pytest.raises(InvalidGrantError):
             await create_group(client, name)
     await share(client, ANN, "$sales")
+    await share(client, ANN, "cat")
     assert await describe_other_access(client, ANN, INBOX_ID, BOB, POLICY)
     assert not await describe_other_access(client, ANN, INBOX_ID, CAT, POLICY)
     session = await open_shares(client, BOB)
@@ -126,6 +127,10 @@ async def test_a_session_verifies_its_groups(client):
         assert [each.names for each in await session.list_owners()] == [["INBOX"]]
         with pytest.raises(errors.UnavailableError):
             await session.get_principal()
+        with pytest.raises(errors.UnavailableError):
+            await session.find_owner(CAT)
+    await share(client, CAT, "anyone")
+    assert await session.find_owner(CAT)
     assert (await session.get_principal()).groups
     await groups.remove_members(client, group, ["bob"], POLICY)
     assert not (await session.get_principal()).groups

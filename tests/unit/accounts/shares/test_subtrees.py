@@ -8,6 +8,7 @@ from mailraft.accounts.shares import grants
 from mailraft.accounts.shares.errors import InvalidGrantError
 from mailraft.accounts.shares.policy import SharingPolicy
 from mailraft.accounts.shares.reports import list_given
+from mailraft.client import errors
 from mailraft.gateway.mailboxes import folders
 from mailraft.wire import limits
 
@@ -42,7 +43,8 @@ async def test_only_the_subtree_and_the_grantee_change(client, acl):
     assert await list_rights(client) == others
 
 
-async def test_a_revocation_covers_a_concurrent_subfolder(client, acl, monkeypatch):
+@pytest.mark.parametrize("is_for_account", [False, True])
+async def test_a_revocation_covers_a_concurrent_subfolder(client, acl, monkeypatch, is_for_account):
     """A subfolder that inherits the grant between two batches does not stay shared."""
     work = await client.find_mailbox(ANN, "Work")
     await acl.grant_subtree(work.id, "bob", "lr")
@@ -54,8 +56,18 @@ async def test_a_revocation_covers_a_concurrent_subfolder(client, acl, monkeypat
 
     monkeypatch.setattr(limits, "RIGHTS_CHANGES_MAX", 1)
     monkeypatch.setattr(grants, "revoke_in_copy", create_subfolder)
-    assert len(await acl.revoke_subtree(work.id, "bob")) == 4
+    revocation = acl.revoke("bob") if is_for_account else acl.revoke_subtree(work.id, "bob")
+    assert len(await revocation) == 4
     assert not await list_rights(client)
+
+
+async def test_a_revocation_that_cannot_catch_up_says_so(client, acl, monkeypatch):
+    """It must not report success while a subfolder is still shared."""
+    work = await client.find_mailbox(ANN, "Work")
+    await acl.grant_subtree(work.id, "bob", "lr")
+    monkeypatch.setattr(grants, "_SUBTREE_PASSES_MAX", 1)
+    with pytest.raises(errors.OverloadedError, match="keep changing"):
+        await acl.revoke_subtree(work.id, "bob")
 
 
 async def test_a_revocation_without_effect_is_refused(client, acl):

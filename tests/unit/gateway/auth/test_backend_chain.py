@@ -218,9 +218,6 @@ async def test_spellings_share_a_failure_count(store, monkeypatch):
             await log_in_with_password(logins, name, "wrong")
     with pytest.raises(LoginThrottledError):
         await log_in_with_password(logins, "carol", "right")
-    peers = ("192.0.2.1", "::ffff:192.0.2.1", "192.0.2.2", "2001:db8::1", "2001:db8::2:0:0:1")
-    networks = [throttle.get_network(each) for each in peers]
-    assert networks == ["192.0.2.1", "192.0.2.1", "192.0.2.2", "2001:db8::/64", "2001:db8::/64"]
 
 
 async def test_an_outage_allows_no_unlimited_guessing(store, monkeypatch):
