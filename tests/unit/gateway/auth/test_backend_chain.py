@@ -20,6 +20,7 @@ from mailraft.gateway.auth.authenticator import (
     Refusal,
     SecretKind,
 )
+from mailraft.gateway.auth.identity import create_resolver
 from mailraft.gateway.auth.logins import (
     AccountDisabledError,
     AuthenticationError,
@@ -29,6 +30,8 @@ from mailraft.gateway.auth.logins import (
     LoginOptions,
     LoginThrottledError,
 )
+from mailraft.gateway.auth.recipients import ExternalRecipients
+from mailraft.gateway.common.metrics import GatewayMetrics
 from mailraft.wire.feature_levels import NAME_POINTERS
 from mailraft.wire.server.account_scope import AccountScope
 from waiting import wait_until
@@ -188,6 +191,23 @@ async def test_a_suspended_domain_admits_nobody(store):
     assert "new@club.test" not in await list_account_ids(store)
 
 
+async def test_a_user_without_an_account_is_resolved_by_a_backend(store, hook):
+    """The account is created only for a user whom the back end knows, and within the scope."""
+    backend = hook.create_backend()
+    recipients = ExternalRecipients([backend], ["example.org"], GatewayMetrics())
+    addresses = create_resolver(store, ["example.org"], recipients)
+    logins = LoginManager(store, addresses, options=LoginOptions([backend]))
+    try:
+        for name, scope in (("nobody", AccountScope()), ("carol", AccountScope(["alice"]))):
+            with pytest.raises(errors.AccountNotFoundError):
+                await logins.resolve(f"{name}@example.org", scope)
+        assert await list_account_ids(store) == ["alice"]
+        assert (await logins.resolve("carol@example.org")).account_id == "carol"
+        assert await logins.list_backend_addresses("nobody") == []
+    finally:
+        await backend.close()
+
+
 async def test_a_refused_creation_is_temporary(store, monkeypatch):
     """A node that does not let the gateway create accounts causes a temporary failure."""
 
@@ -256,6 +276,30 @@ async def test_a_hanging_backend_holds_no_slot_of_the_store(store, monkeypatch):
     assert (directory.calls, waiting.done()) == (1, False)
     directory.responsive.set()
     await waiting
+
+
+async def test_one_slow_call_among_answered_ones_is_no_hang():
+    """Further calls start at once, although another one is still running."""
+    backend_calls = calls.BackendCalls(FakeDirectory(), "login", GatewayMetrics())
+    loop = asyncio.get_running_loop()
+
+    async def call(result):
+        async with backend_calls.acquire_slot():
+            return await backend_calls.run(result, str)
+
+    slow = loop.create_future()
+    running = loop.create_future()
+    answered = loop.create_future()
+    answered.set_result(None)
+    tasks = [asyncio.create_task(call(each)) for each in (slow, running)]
+    await wait_until(lambda: backend_calls._active_calls == 2)
+    await call(answered)
+    slow.set_exception(TimeoutError())
+    with pytest.raises(BackendUnavailableError, match="no response within"):
+        await tasks[0]
+    await call(answered)
+    running.set_result(None)
+    await tasks[1]
 
 
 async def test_one_login_at_a_time_waits_for_a_hanging_backend(store):

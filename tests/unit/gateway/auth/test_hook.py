@@ -94,6 +94,20 @@ async def test_an_invalid_response_is_no_verdict(hook, response, reason):
     assert len(hook.requests) == 1
 
 
+async def test_a_malformed_response_is_not_quoted(hook):
+    """The error of the HTTP client could contain a secret."""
+
+    async def respond(request):
+        request.transport.write(b"secret text\r\n\r\n")
+        request.transport.close()
+        return web.Response()
+
+    hook.respond = respond
+    async with closing(hook.create_backend()) as backend:
+        with pytest.raises(BackendUnavailableError, match=r"^the request failed: \w+$"):
+            await backend.authenticate(REQUEST)
+
+
 async def test_a_silent_server_times_out(hook):
     """A request ends after the timeout."""
     hook.respond = lambda _: asyncio.Event().wait()
