@@ -18,6 +18,8 @@ from tools.impact.references import SourceIndex
 # The search for users ends at this distance, or when it has found this many with tests.
 DISTANCE_MAX = 4
 USERS_MAX = 40
+# This many known tests come before the first guess, and their files supply guesses.
+BEST_TESTS = 3
 # These are the assumed durations of a test that the map does not have.
 UNRECORDED_S = 0.5
 UNRECORDED_SLOW_S = 10.0
@@ -29,7 +31,7 @@ class Candidates:
 
     # These have executed the code or its users.
     known: Sequence[str]
-    # These may execute it: they are newer than the map, or test the rest of its module.
+    # These may execute it: they are newer than the map, or close to the known ones.
     guessed: Sequence[str] = ()
     # This many further tests have executed it, but the map does not name them.
     unlisted: int = 0
@@ -169,7 +171,10 @@ class CandidateFinder:
         files = set(map(get_file, known)) | self.index.list_importers(path)
         guessed = [each for each in self.unrecorded if get_file(each) in files]
         if found.unlisted or not known:
-            guessed = interleave([guessed, self._list_tests_of_module(path)])
+            # The unlisted tests that matter are mostly in the files of the best listed ones.
+            best_files = dict.fromkeys(map(get_file, known[:BEST_TESTS]))
+            siblings = interleave(map(self._list_tests_of_module, best_files))
+            guessed = interleave([guessed, siblings, self._list_tests_of_module(path)])
         if not known and not guessed:
             guessed = self._list_neighbours(path)
         # Most tests reach a module through the API, without naming it.

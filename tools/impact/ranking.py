@@ -13,6 +13,7 @@ from collections import Counter, defaultdict
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 
+from tools.impact.candidates import interleave
 from tools.impact.execution_map import Entry, ExecutionMap, name_data_file
 from tools.impact.inventory import get_file
 
@@ -76,7 +77,7 @@ def _extend_entry(old: Entry, new: Entry) -> Entry:
     added = [each for each in new.tests if each not in old.tests]
     # A function that many tests execute must not gain some with each partial recording.
     space = max(0, EXTENDED_MAX - len(old.tests)) if old.unlisted < POPULAR_TESTS else 0
-    tests = (*old.tests, *added[:space])
+    tests = tuple(interleave([old.tests, added[:space]]))
     return Entry(tests, max(old.unlisted, new.unlisted + len(added[space:])))
 
 

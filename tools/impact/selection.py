@@ -10,13 +10,11 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 
 from tools.impact import changes
-from tools.impact.candidates import CandidateFinder, Candidates, interleave
+from tools.impact.candidates import BEST_TESTS, CandidateFinder, Candidates, interleave
 from tools.impact.changes import ChangedFile
 from tools.impact.definitions import MODULE
 from tools.impact.execution_map import MAP
 
-# This many known tests of a change come before the first guess.
-TRUSTED_TESTS = 3
 # No run has time for more tests of one change.
 CANDIDATES_MAX = 400
 
@@ -33,8 +31,8 @@ class Change:
 
     def list_tests(self) -> list[str]:
         known = self.candidates.known
-        rest = interleave([known[TRUSTED_TESTS:], self.candidates.guessed[:CANDIDATES_MAX]])
-        return [*known[:TRUSTED_TESTS], *rest]
+        rest = interleave([known[BEST_TESTS:], self.candidates.guessed[:CANDIDATES_MAX]])
+        return [*known[:BEST_TESTS], *rest]
 
 
 @dataclass(frozen=True, slots=True)

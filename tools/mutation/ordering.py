@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import math
 import re
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
 from tools.impact import selection
 from tools.impact.candidates import CandidateFinder, Candidates, interleave
@@ -12,9 +13,13 @@ from tools.impact.inventory import get_file
 from tools.mutation.operators import Mutant
 
 # Only so many guesses are collected for each mutant, because few of them get to run.
-GUESSES_MAX = 60
+GUESSES_MAX = 120
 # A name that more tests mention does not point to any of them.
 MENTIONS_MAX = 10
+# A test takes about this much longer in a new fork, whose caches are empty.
+FORK_S = 0.2
+# A guess counts as if it came after this many known tests.
+GUESS_POSITION = 10
 
 
 def find_candidates(
@@ -26,6 +31,20 @@ def find_candidates(
         return [_order_named(finder, found[each.key], named_tests) for each in mutants]
     edited_tests = selection.list_edited_tests(finder)
     return [_add_hints(finder, each, found[each.key], edited_tests) for each in mutants]
+
+
+def order_tests(
+    candidates: Candidates, estimate_duration_s: Callable[[str], float]
+) -> dict[str, float]:
+    """Return the cost of each test in seconds, in the order in which the tests are tried.
+
+    One long test must not use up the time in which dozens of quick ones could run.
+    """
+    positions = {test: n for n, test in enumerate(candidates.guessed, GUESS_POSITION + 1)}
+    positions |= {test: n for n, test in enumerate(dict.fromkeys(candidates.known), 1)}
+    costs_s = {test: FORK_S + estimate_duration_s(test) for test in positions}
+    ordered = sorted(positions, key=lambda each: costs_s[each] * math.sqrt(positions[each]))
+    return {test: costs_s[test] for test in ordered}
 
 
 def _order_named(finder: CandidateFinder, found: Candidates, tests: Sequence[str]) -> Candidates:

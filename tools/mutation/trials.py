@@ -19,11 +19,10 @@ from tools.impact import forks
 from tools.impact.candidates import Candidates
 from tools.impact.forks import Finish, Outcome, Task
 from tools.mutation.operators import Mutant
+from tools.mutation.ordering import order_tests
 from tools.mutation.switches import Switches
 
 BASELINE_TIMEOUT_S = 600
-# A test takes about this much longer in a new fork, whose caches are empty.
-FORK_S = 0.2
 # A mutant hangs if a test takes this much longer with it, which even a busy machine does not cause.
 TIMEOUT_FACTOR = 3
 TIMEOUT_MARGIN_S = 10
@@ -82,8 +81,9 @@ class Trials:
 
     def _judge(self, number: int, candidates: Candidates) -> forks.Plan:
         mutant = self._mutants[number]
+        costs_s = order_tests(candidates, self._estimate_duration_s)
         # A test that has caught one mutant of a function is likely to catch the next.
-        tests = [*self._catchers[mutant.key], *candidates.known, *candidates.guessed]
+        tests = [*filter(costs_s.__contains__, self._catchers[mutant.key]), *costs_s]
         passed = []
         spent_s = 0.0
         untried = 0
@@ -96,7 +96,7 @@ class Trials:
                 untried += 1
                 continue
             # Measured durations would make the verdict depend on the load of the machine.
-            spent_s += FORK_S + self._estimate_duration_s(test)
+            spent_s += costs_s[test]
             if baseline is None:
                 baseline = yield from self._run_baseline(test)
             if number not in baseline.reached:

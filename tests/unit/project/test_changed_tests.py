@@ -6,7 +6,7 @@ import pytest
 from tools.impact import __main__ as command
 from tools.impact import changes, chosen_tests, inventory
 from tools.impact.candidates import CandidateFinder, Candidates
-from tools.impact.execution_map import MAP, read_map
+from tools.impact.execution_map import MAP, Entry, read_map
 from tools.impact.selection import Change, find_changes, list_edited_tests, select_tests
 
 from sample_repository import SampleRepository
@@ -174,6 +174,17 @@ def test_a_test_that_is_newer_than_the_map_is_guessed(repository):
     repository.commit()
     repository.edit("shop/quota.py", "used < 0", "used < 1")
     assert choose() == ("fits full", "api new")
+
+
+@pytest.mark.usefixtures("repository")
+def test_the_unlisted_tests_of_a_function_are_guessed():
+    """They are sought in the file of a listed test, and among the tests of its module."""
+    tests = inventory.list_tests()
+    execution_map = read_map(tests)
+    key = "shop/pages.py::count"
+    execution_map.entries[key] = Entry((f"{QUOTA_TESTS}::test_fits",), unlisted=9)
+    guessed = CandidateFinder(tests, execution_map).find_for_definition(key).guessed
+    assert set(map(shorten, guessed)) == {"fits", "full", "model", "body", "title"}
 
 
 def test_renamed_files_keep_their_tests(repository):

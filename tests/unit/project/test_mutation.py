@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 from tools.impact import changes, inventory
-from tools.impact.candidates import CandidateFinder
+from tools.impact.candidates import CandidateFinder, Candidates
 from tools.impact.execution_map import Entry, ExecutionMap
 from tools.impact.references import SourceIndex
 from tools.mutation import __main__ as command
@@ -235,3 +235,10 @@ def test_a_test_that_names_the_mutated_field_is_tried_early(tmp_path, monkeypatc
     mutants = list_mutants("a.py", source, is_never_required)
     assert ordering.find_candidates(finder, mutants, [])[0].known == [a, d, c, b]
     assert ordering.find_candidates(finder, mutants, [c, b])[0].known[0] == b
+
+
+def test_quick_guesses_run_before_a_long_known_test():
+    """Among tests of the same duration, the known ones come first."""
+    candidates = Candidates(["long", "first", "second"], ["guess", "second"])
+    costs_s = ordering.order_tests(candidates, lambda test: 9 if test == "long" else 0)
+    assert list(costs_s) == ["first", "second", "guess", "long"]
