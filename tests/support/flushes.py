@@ -28,13 +28,14 @@ class Flushes:
         """Return whether the content of a file was flushed, whatever became of its name."""
         return self._contents.get(path.stat().st_ino) == path.read_bytes()
 
+    def has_name(self, path: Path) -> bool:
+        """Return whether the entry of a file in its directory was flushed."""
+        return self._entries.get(path.parent.stat().st_ino, {}).get(path.name) == path.stat().st_ino
+
     def is_durable(self, path: Path, *, below: Path) -> bool:
         """Return whether a file and the entries that lead to it from a directory were flushed."""
         steps = [each for each in (path, *path.parents) if below in each.parents]
-        return self.has_content(path) and all(
-            self._entries.get(each.parent.stat().st_ino, {}).get(each.name) == each.stat().st_ino
-            for each in steps
-        )
+        return self.has_content(path) and all(map(self.has_name, steps))
 
     def list_unflushed(self, root: Path) -> list[Path]:
         """Return what a power failure could change below a directory, including removed files."""

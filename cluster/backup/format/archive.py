@@ -202,7 +202,9 @@ class LogArchive:
     def _generate_segment_name(self, size_bytes: int, *, is_continuous: bool) -> str:
         """Return a segment name that sorts after the last one, even if the clock was set back."""
         last_ms = parse_segment_time_ms(self._last_name) if self._last_name else 0
-        time_ms = max(time.time_ns() // 1_000_000, last_ms + 1)
+        # A lost end can be rewritten only if a name is left for it before this one.
+        step_ms = 2 if self._has_lost_end else 1
+        time_ms = max(time.time_ns() // 1_000_000, last_ms + step_ms)
         # A link would make the gap that lost segments have left look like an intended one.
         is_linked = is_continuous or not self._has_lost_end
         link = SegmentLink(last_ms, size_bytes, is_continuous) if is_linked else None

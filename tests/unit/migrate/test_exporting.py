@@ -134,6 +134,7 @@ async def test_an_export_survives_a_power_failure(
     """Nothing is indexed, removed or reported before what it depends on has been flushed."""
     out = tmp_path / "out"
     append_to_index = ExportTarget._append_to_index
+    write_index = ExportTarget._write_index
     remove = _TARGETS[format_]._remove
 
     def append_flushed(target: ExportTarget, entries: list[IndexEntry]) -> None:
@@ -144,6 +145,12 @@ async def test_an_export_survives_a_power_failure(
         assert all(flushes.is_durable(out / each.file, below=out) for each in target._messages)
         remove(target, path)
 
+    def write_index_last(target: ExportTarget, entries: list[IndexEntry]) -> None:
+        assert [each for each in flushes.list_unflushed(out) if each != target._index] == []
+        write_index(target, entries)
+        assert flushes.is_durable(target._index, below=out)
+
+    monkeypatch.setattr(ExportTarget, "_write_index", write_index_last)
     monkeypatch.setattr(ExportTarget, "_append_to_index", append_flushed)
     monkeypatch.setattr(_TARGETS[format_], "_remove", remove_last)
     async with run_target(tmp_path_factory.mktemp("node")) as (cluster, _):

@@ -18,6 +18,7 @@ from tests.unit.migrate.test_mailfiles import SilentProgress
 from tests.unit.migrate.test_reading import MAX, deliver, make_mbox, make_message, write
 from tests.unit.node.services.test_node import ALICE
 
+from flushes import record_flushes
 from mailraft.migrate.imports.importer import Importer
 from mailraft.migrate.imports.report import ImportReport
 from mailraft.migrate.imports.state import ImportState, choose_state_path
@@ -36,7 +37,9 @@ async def mirror(client, source, location: str, state_path: Path) -> ImportRepor
 async def test_a_lost_state_keeps_the_changes_in_the_account(client, tmp_path):
     """The messages are found despite rewritten flag fields, and each copy matches only once."""
     path = write(tmp_path / "in.mbox", make_mbox(make_message("one"), make_message("two")))
-    await run(client, path)
+    with record_flushes() as flushes:
+        await run(client, path)
+    assert flushes.has_name(choose_state_path(path, ALICE))
     work = await client.create_mailbox(ALICE, "Work")
     ids = {each.memberships[0].uid: each.id async for each in client.iter_messages(ALICE)}
     await client.move_messages(ALICE, [ids[2]], work.id, source="INBOX")

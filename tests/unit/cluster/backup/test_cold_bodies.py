@@ -7,8 +7,9 @@ import json
 import re
 from collections.abc import AsyncIterator
 from functools import partial
+from itertools import cycle
 from pathlib import Path
-from unittest.mock import AsyncMock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 from typer.testing import Result
@@ -35,8 +36,10 @@ from mailraft.cluster.backup.stream import BackupSchedule, LogArchiver
 from mailraft.cluster.backup.verify import verify
 from mailraft.cluster.cli.session import CommandSession
 from mailraft.internal.v1 import backup_service_pb2 as pb
+from mailraft.internal.v1.backup_status_pb2 import BackupStatus
 from mailraft.node.admin import backup_source
-from mailraft.objects.s3 import BucketDeniedError, BucketUnavailableError
+from mailraft.node.admin.backup_status import BackupStatusFile
+from mailraft.objects.s3 import BucketDeniedError, BucketUnavailableError, ObjectMissingError
 from mailraft.v1 import admin_pb2
 from mailraft.wire import errors
 from mailraft.wire.credentials import Insecure
@@ -91,7 +94,7 @@ async def test_a_backup_reads_each_pack_once_and_needs_no_bucket(
     await store_cold_messages(cluster, OLD)
     await store_messages(cluster.mail, RECENT)
     cluster.requests.clear()
-    await create(nodes, store)
+    await create(nodes, store, allow_incomplete=True)
     assert len(cluster.requests) == len(cluster.list_packs()) == 4
     cluster.objects.clear()
     cluster.before_request = fail_request
@@ -100,6 +103,18 @@ async def test_a_backup_reads_each_pack_once_and_needs_no_bucket(
     target = RestoreTarget(cluster.mail, nodes)
     await restore_account(store, cluster.map.cluster_id, target, "alice", into="copy")
     assert (await cluster.mail.get_account("copy")).usage.messages == len(OLD + RECENT)
+
+
+async def test_a_node_keeps_the_status_of_the_service(
+    nodes: BackupNodeClient, tmp_path: Path
+) -> None:
+    """The alarms and the metrics are derived from that copy."""
+    status = BackupStatus(shards=[{"group": SHARD, "omitted_bodies": 2}], omission="no pack")
+    assert await nodes.record_status(status) == {1}
+    [path] = await asyncio.to_thread(lambda: list(tmp_path.rglob("backup-status")))
+    stored = BackupStatusFile(path.parent).read()
+    stored.ClearField("age_ms")
+    assert stored == status
 
 
 async def test_cold_and_local_bodies_are_merged_in_order(
@@ -198,6 +213,22 @@ async def test_one_unreadable_pack_costs_no_other(
     assert read_backup(store, cluster) == sorted(OLD + RECENT)
 
 
+async def test_a_temporary_cause_is_reported_before_a_loss(
+    cluster: ColdCluster,
+    nodes: BackupNodeClient,
+    store: DirectoryStore,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """The caller must learn that another attempt may help. The first such cause is kept."""
+    monkeypatch.setattr(backup_source, "BATCH_BODIES", 1)
+    await store_cold_messages(cluster, OLD[:3])
+    failures = cycle([ObjectMissingError("no"), *map(BucketDeniedError, ("second", "third"))])
+    cluster.before_request = Mock(side_effect=failures)
+    [shard] = (await create(nodes, store, allow_incomplete=True)).shards
+    assert shard.is_omission_temporary
+    assert shard.omission_cause.endswith("second")
+
+
 async def test_an_outage_is_not_waited_for_once_for_each_pack(
     cluster: ColdCluster,
     nodes: BackupNodeClient,
@@ -259,6 +290,7 @@ async def test_no_command_takes_an_incomplete_backup_for_a_complete_one(
     for command in ("backup verify", "restore account alice --into bob", "restore packs"):
         assert re.search(r"message M2,? in '?INBOX", (await run(command, 1)).stderr), command
     assert len((await cluster.mail.list_messages("bob")).messages) == len(RECENT)
+    assert (await run("restore packs --dry-run", 0)).stdout.startswith("dry run: ")
     assert (await run("restore packs -o json", 1)).stdout.count('"INBOX"') == 2
 
     cluster.objects.update(objects)

@@ -16,7 +16,7 @@ import pytest
 
 from backed_up_shard import CLUSTER, GROUP, START_MS, BackedUpShard, ShardNodes
 from mailraft.cluster.backup.create import create
-from mailraft.cluster.backup.format.forced_marks import describe_abandoned
+from mailraft.cluster.backup.format.forced_marks import describe_abandoned, write_forced_marks
 from mailraft.cluster.backup.format.manifest import BackupManifest, list_backups
 from mailraft.cluster.backup.format.store import DirectoryStore
 from mailraft.cluster.backup.prune import prune
@@ -184,6 +184,7 @@ async def test_a_forced_shard_is_reported_until_a_backup_succeeds(
     await stream.step()
     assert reports[-1].failed == {}
     assert not list(scenario.store.list(f"clusters/{CLUSTER}/forced/"))
+    write_forced_marks(scenario.store, CLUSTER, {GROUP: 1})  # The service may be late with it.
     result = verify(scenario.store, CLUSTER)
     assert result.status == "OK"
     [warning] = result.warnings

@@ -4,14 +4,21 @@ from __future__ import annotations
 
 import json
 from contextlib import closing
+from dataclasses import replace
 from functools import partial
+from itertools import pairwise
 
 import pytest
 from typer.testing import CliRunner
 
 from backed_up_shard import CLUSTER, GROUP, START_MS, BackedUpShard
 from damage_sweep import DamageCase, open_directory, run_sweep
-from mailraft.cluster.backup.coverage import compute_coverage
+from mailraft.cluster.backup.coverage import (
+    CoverageGap,
+    ShardCoverage,
+    StoreCoverage,
+    compute_coverage,
+)
 from mailraft.cluster.backup.format import chunks
 from mailraft.cluster.backup.format.archive import LogArchive, list_segment_names
 from mailraft.cluster.backup.format.catalog import record_backups, record_prune
@@ -60,8 +67,11 @@ class ArchivedShard(BackedUpShard):
             return len([account.read_raw(each) for each in account.messages])
 
     def list_ranges(self):
-        ranges = compute_coverage(StoreInventory(self.store, CLUSTER)).ranges
-        return [(each.from_ms - START_MS, each.until_ms - START_MS) for each in ranges]
+        """Return the restorable ranges, and assert that the gaps lie exactly between them."""
+        coverage = compute_coverage(StoreInventory(self.store, CLUSTER))
+        closed = [(e.from_ms, e.until_ms) for _, e in coverage.merge_gaps() if e.until_ms]
+        assert closed == [(a.until_ms, b.from_ms) for a, b in pairwise(coverage.ranges)]
+        return [(each.from_ms - START_MS, each.until_ms - START_MS) for each in coverage.ranges]
 
 
 @pytest.fixture
@@ -97,6 +107,29 @@ def test_a_log_that_is_lost_with_its_head_file_is_missed(shard):
         shard.count_restored()
 
 
+def test_a_missing_backup_of_a_later_history_is_missed(shard):
+    """The abandoned history passes only for the state before the recovery."""
+    shard.add_segments(10)
+    shard.force()
+    shard.store.delete(shard.back_up(20).name)
+    with pytest.raises(DamagedBackupError, match="b-020 is missing"):
+        shard.count_restored()
+    assert shard.count_restored(before_history=1) == 1
+
+
+def test_a_lost_end_of_a_history_is_not_replaced_by_the_next_one(shard):
+    """The state after the recovery may lack mail that existed at the requested time."""
+    shard.add_segments(10)
+    shard.deliver("alice", b"20", 20)
+    shard.archive(shard.log, shard.index - 1, shard.index, 25)
+    shard.store.put(shard.log.last_name, b"damaged")
+    shard.force()
+    shard.back_up(40)
+    with pytest.raises(ClusterError, match="is damaged"):
+        shard.count_restored(30)
+    assert shard.count_restored(40) == 2
+
+
 def test_a_missing_newest_manifest_is_missed_even_after_a_prune(shard):
     """An older state never passes for the latest one, but the log can replace the backup."""
     shard.deliver("alice", b"10", 10)
@@ -112,7 +145,11 @@ def test_a_missing_newest_manifest_is_missed_even_after_a_prune(shard):
 def test_an_older_backup_and_the_log_replace_a_damaged_one(shard, kind):
     """The list agrees that no time is lost."""
     shard.add_segments(10)
-    shard.store.delete(getattr(shard.back_up(20).shards[0], kind)[0].name)
+    lost = getattr(shard.back_up(20).shards[0], kind)[0].name
+    shard.store.delete(lost)
+    with reconstruct_shard(shard.store, CLUSTER, GROUP, None) as restored:
+        assert restored.unreadable == []
+        assert restored.notes == [f"{lost} is missing, so the backup {shard.first.id} was used"]
     assert shard.count_restored() == shard.count_restored(20) == 1
     assert shard.list_ranges() == [(0, 20)]
 
@@ -160,6 +197,38 @@ def test_a_pruned_log_is_a_gap_but_no_damage(shard):
     assert not verify(shard.store, CLUSTER).problems
     assert shard.list_ranges() == [(0, 1), (20, 45)]
     assert shard.count_restored(backup=shard.first.id) == 0
+
+
+def test_a_time_is_restorable_only_if_all_shards_are(shard):
+    """The second shard begins later, and its log ends earlier."""
+    shard.add_segments(10, 20)
+    [first] = shard.first.shards
+    second = replace(first, group=2, clock_ms=START_MS + 1)
+    manifest = replace(shard.first, began_ms=START_MS + 7, shards=(first, second))
+    shard.store.put(manifest.name, manifest.encode())
+    assert shard.list_ranges() == [(1, 7)]
+
+
+@pytest.mark.parametrize(
+    ("first", "second", "merged"),
+    [
+        ((1, 5, "a"), (5, 9, "a"), (1, 9)),
+        ((1, 9, "a"), (2, 5, "a"), (1, 9)),
+        ((1, None, "a"), (2, None, "a"), (1, None)),
+        ((1, 5, "a"), (6, 9, "a"), None),
+        ((1, 5, "a"), (2, 9, "b"), None),
+        ((1, 5, "a"), (2, None, "a"), None),
+        ((1, None, "a"), (2, 5, "a"), None),
+    ],
+)
+def test_the_gaps_of_two_shards_are_merged_if_they_are_one_event(first, second, merged):
+    """They must overlap, have one cause, and be both open or both closed."""
+    gaps = [CoverageGap(*each, is_damage=False) for each in (first, second)]
+    shards = [ShardCoverage(group, gaps=[gap]) for group, gap in enumerate(gaps, 1)]
+    expected = [([1], gaps[0]), ([2], gaps[1])]
+    if merged:
+        expected = [([1, 2], CoverageGap(*merged, "a", is_damage=False))]
+    assert StoreCoverage(shards=shards).merge_gaps() == expected
 
 
 def test_the_gaps_of_a_long_log_take_few_reads(shard, monkeypatch):

@@ -22,6 +22,7 @@ from mailraft.cluster.backup.prune import prune
 from mailraft.cluster.backup.restoring.recovery import restore_lost_mail
 from mailraft.cluster.backup.restoring.restore import (
     UNFINISHED_ATTRIBUTE,
+    restore_account,
     restore_cluster,
 )
 from mailraft.cluster.backup.restoring.shard_state import OMITTED
@@ -57,6 +58,8 @@ async def test_a_gap_changes_nothing_unless_it_is_accepted(site):
     assert await read_mail(site.client) == {"alice": [b"second"]}
     result = await site.restore("alice", at_ms=at_ms, accept_partial=True)
     assert "the restore is partial" in result.notes[0]
+    [note] = (await site.restore("alice", accept_partial=True)).notes
+    assert "the restore is partial" in note
     assert await read_mail(site.client) == {"alice": [b"first", b"second"]}
 
 
@@ -121,7 +124,9 @@ async def test_a_lost_chunk_matters_only_for_missing_messages(site):
     assert chunk.name in problem
 
 
-@pytest.mark.parametrize("kind", ["into", "mailbox", "dry run", "cluster", "before recovery"])
+@pytest.mark.parametrize(
+    "kind", ["into", "mailbox", "dry run", "cluster", "elsewhere", "before recovery"]
+)
 async def test_every_restore_names_an_omitted_message(site, tmp_path, kind):
     """It restores the other mail without being asked, because no repair of the store can help."""
     client = site.client
@@ -134,9 +139,17 @@ async def test_every_restore_names_an_omitted_message(site, tmp_path, kind):
     engine.replace_body(1, *keys.parse_blob(key), b"damaged")
     await create(site.target.nodes, site.store, allow_incomplete=True)
     await client.delete_account("alice", force=True)
-    if kind == "cluster":
+    if kind in ("cluster", "elsewhere"):
         async with run_target(tmp_path / "new") as (new, _):
-            result = await restore_cluster(site.store, site.cluster_id, new)
+            restore = restore_cluster
+            if kind == "elsewhere":
+                restore = partial(restore_account, account_id="alice")
+            result = await restore(site.store, site.cluster_id, new)
+            # The account must not reuse the states that it had in the other cluster.
+            epoch, _ = tokens.decode_incarnation(
+                (await new.client.get_account("alice")).incarnation
+            )
+            assert epoch > 0
     elif kind == "before recovery":
         site.target.map.shards[0].configuration_version = FORCED_VERSION
         result = await site.restore("alice", before_recovery=True)
@@ -154,7 +167,8 @@ async def test_a_restore_warns_of_a_recovery_that_only_the_cluster_knows(site):
     assert (await site.restore("alice")).notes == []
     site.target.map.shards[0].configuration_version = FORCED_VERSION
     assert (await site.restore("alice")).notes == [describe_abandoned(1)]
-    assert (await site.restore("alice", backup=backup.id)).notes == []
+    for options in ({"backup": backup.id}, {"at_ms": backup.began_ms}, {"before_recovery": True}):
+        assert (await site.restore("alice", **options)).notes == []
     write_forced_marks(site.store, site.cluster_id, {1: 1})
     assert (await site.restore("alice")).notes == [describe_abandoned(1)]
 

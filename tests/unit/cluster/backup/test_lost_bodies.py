@@ -7,8 +7,9 @@ import random
 from collections.abc import AsyncIterator
 from contextlib import closing
 from functools import partial
-from itertools import pairwise
+from itertools import groupby, pairwise
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
@@ -19,6 +20,7 @@ from mailraft.cluster.backup.body_restorer import LostBodyRestorer
 from mailraft.cluster.backup.body_search import BodySearch
 from mailraft.cluster.backup.create import create
 from mailraft.cluster.backup.format import chunks
+from mailraft.cluster.backup.format.archive import list_segment_names
 from mailraft.cluster.backup.format.envelope import BackupFileKind, unseal
 from mailraft.cluster.backup.format.manifest import BackupChunk, BackupManifest, list_backups
 from mailraft.cluster.backup.prune import prune
@@ -31,6 +33,7 @@ from mailraft.cluster.backup.verify import verify
 from mailraft.internal.v1 import command_pb2
 from mailraft.node.engine import keys
 from mailraft.node.engine.errors import FileDamagedError
+from mailraft.node.engine.snapshot import encode_row
 from mailraft.wire import bodies, errors
 from memory_bucket import MemoryBucket
 
@@ -40,7 +43,8 @@ class LossySite:
 
     def __init__(self, shard: BackedUpShard) -> None:
         self.shard = shard
-        self.store = BucketStore(MemoryBucket({}))
+        self.requests: list[str] = []
+        self.store = BucketStore(MemoryBucket({}, self.requests.append))
         self.nodes = ShardNodes(shard)
         self.restorer = LostBodyRestorer(self.nodes, self.store)
         self.reasons: list[str] = []
@@ -120,6 +124,44 @@ async def test_bodies_are_restored_from_backups_and_from_the_log(site: LossySite
         site.shard.lose_body(index)
     await site.restorer.step()
     assert list(map(site.has_body, indexes)) == [True, True, False]
+
+
+async def test_a_search_reads_only_the_files_that_may_have_a_body(site: LossySite) -> None:
+    """It finds the body at each end of the log, and reads no file twice or after its success."""
+    old = site.deliver()
+    site.shard.lose_body(old)
+    await site.service.step()
+    saved = [site.deliver()]
+    for _ in range(2):
+        await site.back_up()
+    await site.service.step()
+    archived = []
+    for _ in range(3):
+        archived.append(site.deliver())
+        await site.service.step()
+    prune(site.store, CLUSTER, 2)
+    manifests = list_backups(site.store)
+    assert len(list_segment_names(site.store, CLUSTER)) == 3
+
+    def search(indexes: list[int], *, accepts: bool = True) -> tuple[list[int], int, int]:
+        """Return the bodies that were found, and the numbers of chunks and segments read."""
+        body_search = BodySearch(site.store, site.nodes.map, GROUP, [(e, 0) for e in indexes])
+        site.requests.clear()
+        found = []
+        for copies in body_search.iter_store(CLUSTER, manifests):
+            found += [index for index, _ in copies]
+            if accepts:
+                body_search.wanted -= copies.keys()
+        reads = [each for each in site.requests if each.startswith("get ")]
+        return found, sum("chunks/" in e for e in reads), sum("/log/" in e for e in reads)
+
+    # The first segment is read once more, to learn where the log begins.
+    assert search(saved) == (saved, 1, 0)
+    assert search(saved, accepts=False) == (saved, 1, 1)
+    assert search([old]) == ([], 0, 1)
+    assert search([old, archived[2]]) == ([archived[2]], 0, 2)
+    assert search(archived[:1]) == (archived[:1], 0, 4)
+    assert search(archived[1:], accepts=False) == (archived[:0:-1], 0, 4)
 
 
 async def test_a_body_that_the_store_lacks_is_given_up(
@@ -215,6 +257,7 @@ async def test_a_scan_continues_after_a_damaged_blob(site: LossySite, tmp_path: 
         assert shard.omitted == ((site.shard.index - 1, 0),)
         assert shard.omission_cause.startswith("a body cannot be read: ")
         assert not shard.is_omission_temporary
+        assert list_backups(site.store)[-1].shards == (shard,)
         assert sum(each.rows for each in shard.body_chunks) == 2
 
 
@@ -237,6 +280,8 @@ async def test_earlier_releases_can_read_a_manifest_with_omissions(site: LossySi
 @pytest.mark.parametrize("source", ["backup", "log"])
 async def test_a_prune_keeps_the_last_copy_of_a_body(site: LossySite, source: str) -> None:
     """The backup that leads to the body is kept and reported, until a newer one has the body."""
+    site.deliver()
+    await site.service.step()
     index = site.deliver()
     if source == "backup":
         await site.back_up()
@@ -249,7 +294,10 @@ async def test_a_prune_keeps_the_last_copy_of_a_body(site: LossySite, source: st
     await create(site.nodes, site.store, full=True, allow_incomplete=True)
     site.deliver()
     newest = await create(site.nodes, site.store)
+    segments = list_segment_names(site.store, CLUSTER)
     assert prune(site.store, CLUSTER, 1).last_copies == (holder.id,)
+    if source == "log":  # The backup is of no use without the log that leads to the body.
+        assert list_segment_names(site.store, CLUSTER)[:2] == segments[1:3]
     assert list_backups(site.store) == [holder, newest]
     pruning = ScheduledPrune(site.store, CLUSTER)
     await pruning.run(BackupSchedule(keep=1))
@@ -328,20 +376,32 @@ async def test_each_backup_omits_exactly_what_it_could_never_read(
             found = chunks.read_body_rows(site.store, chunk)
             indexes = [keys.relative_body_position(key)[0] for key, _ in found]
             assert (indexes[0], indexes[-1]) == (chunk.first_index, chunk.last_index)
+            assert chunk.size_bytes - len(encode_row(*found[-1])) < chunks.CHUNK_BYTES_MAX
             rows += zip(indexes, (body for _, body in found), strict=True)
         assert rows == [(each, stored[each]) for each in sorted(saved)]
+    [shard] = (await create(site.nodes, site.store, full=True, allow_incomplete=True)).shards
+    assert all(each.size_bytes >= chunks.CHUNK_BYTES_MAX for each in shard.body_chunks[:-1])
 
 
+@pytest.mark.parametrize("wanted_max", [1, 100])
 @pytest.mark.parametrize("is_old", [False, True], ids=["current nodes", "nodes of 1.0.0"])
-async def test_replicas_complete_each_other(site: LossySite, tmp_path: Path, is_old: bool) -> None:
-    """Each of two replicas lacks another body, and the third is down."""
+async def test_replicas_complete_each_other(
+    site: LossySite, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_old: bool, wanted_max: int
+) -> None:
+    """Both of two replicas lack one body, each lacks another one, and the third is down."""
+    monkeypatch.setattr(creating, "WANTED_BODIES_MAX", wanted_max)
     indexes = [site.deliver() for _ in range(3)]
+    asked = []
     with closing(BackedUpShard(tmp_path / "second")) as second:
         second.append_and_apply(site.shard.entries)
         site.shard.lose_body(indexes[1])
         second.lose_body(indexes[2])
+        for replica in (site.shard, second):
+            replica.lose_body(indexes[0])
 
         def read_shard(node: int, request):
+            asked.append(node)
+            assert request.bodies_only or request.bytes_per_s == 1_000
             if node == 2:
                 raise errors.UnavailableError("the node is down")
             if is_old:
@@ -351,9 +411,11 @@ async def test_replicas_complete_each_other(site: LossySite, tmp_path: Path, is_
 
         site.nodes.read_shard = read_shard
         site.nodes.list_replica_nodes = lambda *_, **__: [1, 2, 3]
-        manifest = await create(site.nodes, site.store, allow_incomplete=True)
-    assert manifest.describe_omission() == ""
-    assert site.read_subjects() == indexes
+        manifest = await create(site.nodes, site.store, allow_incomplete=True, bytes_per_s=1_000)
+    [shard] = manifest.shards
+    assert shard.omitted == ((indexes[0], 0),)
+    assert sum(each.rows for each in shard.body_chunks) == 2
+    assert [node for node, _ in groupby(asked)] == [1, 2, 3, 1]
 
 
 async def test_the_service_completes_a_backup(
@@ -376,6 +438,11 @@ async def test_the_service_completes_a_backup(
             clock.advance(completion.PROBE_S_MAX)
             await service.step()
 
+    read_shard = site.nodes.read_shard = Mock(wraps=site.nodes.read_shard)
+    for probes in (0, 1, 1, 2):
+        clock.advance(completion.PROBE_S / 2)
+        await service.step()
+        assert read_shard.call_count == probes
     await wait_for_probes()
     assert site.reasons == [stream.BEGIN, stream.UNREADABLE]
     status = service.build_status()
@@ -388,6 +455,7 @@ async def test_the_service_completes_a_backup(
     assert site.reasons[2:] == [stream.INCOMPLETE]
     for index, body in zip(indexes, stored, strict=True):
         site.shard.engine.replace_body(GROUP, index, 0, body)
+    assert service.build_status().shards[0].omitted_bodies == 2
     await service.step()
     assert site.reasons[2:] == [stream.INCOMPLETE]
     await wait_for_probes()
@@ -395,6 +463,27 @@ async def test_the_service_completes_a_backup(
     status = service.build_status()
     assert (status.omission, status.backup_problem, reports[-1].omitted_bodies) == ("", "", {})
     assert verify(site.store, CLUSTER).status == "OK"
+
+
+async def test_verify_lists_a_bounded_number_of_messages(
+    site: LossySite, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """It counts the others."""
+    monkeypatch.setattr("mailraft.cluster.backup.verify.LISTED_MESSAGES_MAX", 2)
+    manifest = await site.back_up_without(*(site.deliver() for _ in range(3)))
+    result = verify(site.store, CLUSTER)
+    assert [each.message for each in result.unreadable[manifest.id]] == ["M1", "M2"]
+    assert (result.status, result.unlisted_messages) == ("DAMAGED", 1)
+
+
+async def test_verify_finds_the_lost_body_of_an_expunged_message(site: LossySite) -> None:
+    """The state refers to the body, although its account has just been deleted."""
+    index = site.deliver()
+    delete = command_pb2.DeleteAccount(account_id="alice", force=True)
+    site.shard.execute(command_pb2.Command(time_ms=START_MS, delete_account=delete))
+    await site.back_up_without(index)
+    [problem] = verify(site.store, CLUSTER).problems
+    assert problem.endswith("(accounts: none)")
 
 
 async def test_the_service_reports_the_backup_of_another_process(site: LossySite) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from types import SimpleNamespace
 
+import grpc
 import pytest
 
 from mailraft.cluster.backup import node_client
@@ -49,7 +50,11 @@ async def test_a_node_that_is_down_hides_no_lost_entry(
     """The archiver would otherwise wait for that node, instead of continuing after a backup."""
 
     async def read_log(node: int, _request: pb.ReadLogRequest) -> None:
-        raise (errors.UnavailableError if node == down else errors.DataLossError)("no")
+        if node == down:
+            raise errors.UnavailableError("the node does not respond")
+        raise grpc.aio.AioRpcError(
+            grpc.StatusCode.DATA_LOSS, grpc.aio.Metadata(), grpc.aio.Metadata()
+        )
 
     async with node_client.BackupNodeClient(MAP, Insecure()) as nodes:
         monkeypatch.setattr(nodes, "_read_log", read_log)

@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import time
 from collections.abc import AsyncIterator
-from contextlib import closing
+from contextlib import closing, suppress
 from dataclasses import replace
+from itertools import pairwise
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
@@ -18,6 +21,7 @@ from mailraft.cluster.backup.format.archive import list_segment_names, read_head
 from mailraft.cluster.backup.format.envelope import DamagedBackupError
 from mailraft.cluster.backup.format.manifest import BackupManifest, list_backups
 from mailraft.cluster.backup.format.store import ENCRYPTION_MARKER, BackupStore, DirectoryStore
+from mailraft.cluster.backup.node_client import LogRead
 from mailraft.cluster.backup.ownership import StoreSharedError
 from mailraft.cluster.backup.prune import prune
 from mailraft.cluster.backup.restoring.archived_log import LogAfterBackup
@@ -30,6 +34,7 @@ from mailraft.node.common.interfaces import CompactLog, Configuration, LogBase
 from mailraft.wire import errors
 from memory_bucket import MemoryBucket
 from three_nodes import wait_until
+from virtual_time import in_virtual_time
 
 each_damage = pytest.mark.parametrize("how", ["remove", "corrupt"])
 
@@ -114,7 +119,12 @@ async def test_a_backup_rewrites_a_lost_chunk(site: Site, how: str, position: in
     name = list(newest.chunks())[position].name
     original = site.store.get(name)
     site.damage(name, how)
+    read_shard = site.nodes.read_shard = Mock(wraps=site.nodes.read_shard)
     manifest = await site.back_up()
+    # The node sends the bodies from the lost chunk on, or none if that held the state.
+    [shard] = newest.shards
+    first_index = list(newest.chunks())[position].first_index or shard.index + 1
+    assert read_shard.call_args.args[1].bodies_above == first_index - 1
     assert manifest.shards == newest.shards
     assert site.store.get(name) == original
     assert manifest.new_bytes == len(original)
@@ -154,6 +164,10 @@ async def test_a_backup_replaces_the_marker_and_the_head(site: Site, tmp_path: P
     await site.back_up()
     assert site.store.has_current_key(ENCRYPTION_MARKER)
     assert read_head(site.store, CLUSTER)[GROUP].index == site.shard.index
+    site.store.delete(f"clusters/{CLUSTER}/head")
+    await site.back_up()
+    assert read_head(site.store, CLUSTER)[GROUP].index == site.shard.index
+    assert (tmp_path / "key").stat().st_mode & 0o777 == 0o600
 
 
 @each_damage
@@ -190,9 +204,12 @@ async def test_damaged_backups_are_given_up_on_request(site: Site) -> None:
 @pytest.mark.parametrize("position", range(4))
 @pytest.mark.parametrize("restarts", [False, pytest.param(True, marks=pytest.mark.slow)])
 async def test_a_lost_segment_is_rewritten(
-    site: Site, how: str, position: int, restarts: bool
+    site: Site, monkeypatch: pytest.MonkeyPatch, how: str, position: int, restarts: bool
 ) -> None:
     """While the nodes have the entries, every time stays restorable without a new backup."""
+    # The names of the segments are then as close together as they can be.
+    stopped = Mock(time_ns=Mock(return_value=time.time_ns()), monotonic=time.monotonic)
+    monkeypatch.setattr("mailraft.cluster.backup.format.archive.time", stopped)
     await site.start(3)
     site.damage(list_segment_names(site.store, CLUSTER)[position], how)
     if restarts:
@@ -206,10 +223,21 @@ async def test_a_lost_segment_is_rewritten(
 
 
 @each_damage
-async def test_a_backup_follows_a_segment_that_cannot_be_rewritten(site: Site, how: str) -> None:
+@pytest.mark.parametrize("is_compacted", [True, False], ids=["compacted", "too large"])
+async def test_a_backup_follows_a_segment_that_cannot_be_rewritten(
+    site: Site, how: str, is_compacted: bool
+) -> None:
     """The gap is reported until that backup, and the lost file until it is pruned."""
     service = await site.start(3)
-    site.compact()
+    read_log = site.nodes.read_log
+
+    async def read_too_little(*arguments: int, **options: int) -> LogRead:
+        return replace(await read_log(*arguments, **options), entries=[])
+
+    if is_compacted:
+        site.compact()
+    else:
+        site.nodes.read_log = read_too_little
     site.damage(list_segment_names(site.store, CLUSTER)[2], how)
     await site.scrub()
     assert service.build_status().shards[0].has_open_gap
@@ -309,6 +337,27 @@ async def test_the_log_is_archived_during_a_base_backup(site: Site) -> None:
         await asyncio.wait([task])
     assert site.list_archived(list_backups(site.store)[-1]) == [site.shard.index]
     assert not site.nodes.status.shards[0].has_open_gap
+
+
+@in_virtual_time
+async def test_failing_backups_are_repeated_with_a_growing_delay(monkeypatch, tmp_path) -> None:
+    """Each attempt may read every shard."""
+    attempts_s = []
+
+    async def fail_backup() -> BackupManifest:
+        attempts_s.append(asyncio.get_running_loop().time())
+        raise errors.UnavailableError("the shard has no quorum")
+
+    monkeypatch.setattr(stream, "time", Mock(monotonic=asyncio.get_running_loop().time))
+    nodes = Mock(map=ShardNodes.map)
+    service = stream.LogArchiver(nodes, DirectoryStore(tmp_path), fail_backup, poll_s=1)
+    service._stalled = {GROUP}
+    service._repair.due_s = math.inf
+    with suppress(TimeoutError):
+        async with asyncio.timeout(2_000):
+            await service._maintain_forever()
+    delays_s = [round(b - a) for a, b in pairwise(attempts_s)]
+    assert delays_s == [2, 4, 8, 16, 32, 64, 128, 256, 512, 600]
 
 
 async def test_an_open_gap_outlasts_a_restart(site: Site) -> None:

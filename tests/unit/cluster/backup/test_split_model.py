@@ -5,12 +5,14 @@ from __future__ import annotations
 import os
 import random
 import time
+from dataclasses import replace
 from functools import partial
 
 import pytest
 
 from backed_up_shard import CLUSTER, delivery
 from mailraft.cluster.backup import layout
+from mailraft.cluster.backup.body_search import BodySearch
 from mailraft.cluster.backup.create import create
 from mailraft.cluster.backup.format import envelope
 from mailraft.cluster.backup.format.archive import read_head
@@ -161,6 +163,20 @@ async def test_a_backup_has_each_account_once_in_every_phase(site, phase):
     assert {each.body_chunks[:1] for each in backup.shards} == {first.shards[0].body_chunks}
     prune(site.store, CLUSTER, 1)
     assert site.restore() == site.model
+
+
+async def test_a_child_supplies_only_the_bodies_that_it_has_inherited(site):
+    """After the split, both shards use the same positions for different mail."""
+    site.write(HIGH)
+    inherited = (site.engine.applied(1)[0], 0)
+    advance(site.split(MIDDLE), "pruning")
+    for _ in range(10):
+        site.write(HIGH)
+    backup = await create(site.nodes, site.store)
+    parent, child = backup.shards
+    backup = replace(backup, shards=(replace(parent, body_chunks=()), child))
+    search = BodySearch(site.store, backup.parse_map(), 1, [inherited, (child.index, 0)])
+    assert [list(found) for _, found in search.iter_backups([backup])] == [[inherited]]
 
 
 async def test_a_backup_omits_a_child_that_appears_after_the_read(site):

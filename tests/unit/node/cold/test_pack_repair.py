@@ -6,11 +6,13 @@ import shutil
 from collections.abc import AsyncIterator
 from functools import partial
 from pathlib import Path
+from unittest import mock
 
 import pytest
 
 from cold_cluster import MINUTE_MS, SHARD, ColdCluster, run_cold_cluster
 from cold_mail import fetch_messages, make_messages, store_cold_messages, store_messages
+from mailraft.cluster.backup.body_search import BodySearch
 from mailraft.cluster.backup.create import create
 from mailraft.cluster.backup.format.store import DirectoryStore
 from mailraft.cluster.backup.node_client import BackupNodeClient
@@ -162,7 +164,16 @@ async def test_lost_packs_are_restored_from_backups_and_the_log(
     assert {(each.account_id, *each.mailboxes) for each in result.references} == {
         ("alice", "INBOX")
     }
-    result = await repair(store)
+    # A rejected copy must not end the search for its body.
+    iter_copies = BodySearch.iter_copies
+
+    async def forge_first(search: BodySearch, cluster_id: str) -> AsyncIterator[dict]:
+        yield dict.fromkeys(search.wanted, b"forged")
+        async for found in iter_copies(search, cluster_id):
+            yield found
+
+    with mock.patch.object(BodySearch, "iter_copies", forge_first):
+        result = await repair(store)
     assert (result.from_backup, result.remaining, result.notes) == (len(before), 0, [])
     assert not result.references
     assert not cluster.node.pack_scrub.find_problem(SHARD)
@@ -170,7 +181,9 @@ async def test_lost_packs_are_restored_from_backups_and_the_log(
     assert cluster.list_local_bodies() == before
     await cluster.move_all()
     assert cluster.state.bodies == len(before)
-    assert not (await PackClient(nodes).check(SHARD, read=True)).lost
+    packs = await PackClient(nodes).check(SHARD, read=True)
+    assert not packs.lost
+    assert packs.read_packs == packs.packs > 0
 
 
 async def test_packs_whose_key_is_lost_are_restored_from_a_backup(
