@@ -21,6 +21,7 @@ from mailraft.node.common.interfaces import GroupId
 from mailraft.node.engine import keys, records
 from mailraft.node.engine.backend import Backend, WriteBatchBuilder
 from mailraft.node.engine.body_scan import scan_bodies
+from mailraft.node.engine.errors import FileDamagedError
 from mailraft.node.engine.groups import GroupState
 from mailraft.node.engine.records import AppliedPosition
 
@@ -89,6 +90,7 @@ class SnapshotSource:
         """Pin the group's state, omitting the bodies of the entries up to index `bodies_above`."""
         self.applied: AppliedPosition = state.applied
         self.pack_bytes = PACK_BYTES  # The caller may change this before it reads a pack.
+        self._backend = backend
         self.totals: SnapshotTotals | None = None  # Set after the last pack has been read.
         group, generation = state.group, state.metadata.generation
         prefix = state.state_prefix
@@ -105,13 +107,27 @@ class SnapshotSource:
             ),
         )
 
-    def packs(self) -> Iterator[SnapshotPack]:
-        """Yield the snapshot's packs (batches of rows) in order, reading each on demand. Raises
-        CorruptionError.
+    def packs(self, is_intact: Callable[[bytes], bool] = lambda _: True) -> Iterator[SnapshotPack]:
+        """Yield the snapshot's packs (batches of rows) in order, reading each on demand.
+
+        Raises CorruptionError, also for a body that `is_intact` rejects.
         """
         for family, scan in self.scans:
-            yield from self.encode(family, scan)
+            rows = self._check_bodies(scan, is_intact) if family == BODY_FAMILY else scan
+            yield from self.encode(family, rows)
         self.finish()
+
+    def _check_bodies(
+        self, rows: Iterator[tuple[bytes, bytes]], is_intact: Callable[[bytes], bool]
+    ) -> Iterator[tuple[bytes, bytes]]:
+        """Report a body that was damaged before RocksDB computed its checksum, like any other."""
+        for key, body in rows:
+            if not is_intact(body):
+                index, ordinal = keys.body_position(key)
+                message = f"body {index}-{ordinal} does not match its checksum"
+                self._backend.on_damage(FileDamagedError(message, key))
+                raise FileDamagedError(message, key)
+            yield key, body
 
     def encode(
         self,

@@ -34,6 +34,7 @@ from mailraft.node.runtime.snapshot_frames import (
     end_to_wire,
     pack_to_wire,
 )
+from mailraft.wire import bodies
 from mailraft.wire.credentials import OWN_CONNECTION, AnyCredentials, open_channel
 
 log = logging.getLogger(__name__)
@@ -85,7 +86,8 @@ class _PackFeed:
     def __init__(self, source: SnapshotSource, omitted: OmittedBodies | None = None) -> None:
         self._source = source
         self._omitted = omitted or {}
-        self._packs: Iterator[SnapshotPack] = source.packs()
+        # A damaged body would replace the receiver's copy, which may be the last intact one.
+        self._packs: Iterator[SnapshotPack] = source.packs(bodies.is_intact)
         # The packs that were read but not acknowledged.
         self._unacknowledged: deque[SnapshotPack] = deque()
         self._next = 0  # The number of unacknowledged packs already sent on the current stream.

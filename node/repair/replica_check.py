@@ -32,6 +32,7 @@ ITERATOR_S_MAX = 10.0
 ReportBody = Callable[[GroupId, Position], object]
 # The key of a row, its size, and whether it stands for a damaged or missing body.
 _Row = tuple[bytes, int, bool]
+_Value = bytes | FileDamagedError | None
 
 
 @dataclass(slots=True)
@@ -126,15 +127,33 @@ def _scan_bodies(store: NodeStore, group: GroupId, after: bytes) -> Iterator[_Ro
     merged = heapq.merge(
         ((build_key(*keys.parse_blob(key)), None) for key, _ in records),
         ((build_key(*keys.parse_cold_position(key)), b"") for key, _ in cold),
-        store.bodies(group, after=after),
+        _defer_body_error(store.bodies(group, after=after)),
         key=itemgetter(0),
     )
     return _verify_bodies(row for row in merged if row[0] > after)
 
 
-def _verify_bodies(rows: Iterator[tuple[bytes, bytes | None]]) -> Iterator[_Row]:
+def _defer_body_error(rows: Iterator[tuple[bytes, bytes]]) -> Iterator[tuple[bytes, _Value]]:
+    """End a scan with the error of an unreadable body as that body's value.
+
+    The merge reads ahead, so an error that was raised at once would skip the preceding bodies.
+    """
+    try:
+        yield from rows
+    except FileDamagedError as error:
+        if not error.body_key:
+            raise
+        yield error.body_key, error
+
+
+def _verify_bodies(rows: Iterator[tuple[bytes, _Value]]) -> Iterator[_Row]:
     for key, same_body in groupby(rows, key=itemgetter(0)):
-        values = [value for _, value in same_body if value is not None]
+        values = []
+        for _, value in same_body:
+            if isinstance(value, FileDamagedError):
+                raise value
+            if value is not None:
+                values.append(value)
         stored = max(values, key=len, default=b"")
         yield key, len(stored), not values or (bool(stored) and not bodies.is_intact(stored))
 

@@ -291,6 +291,37 @@ async def test_a_missing_body_is_reported_unless_it_is_cold(fixture: ScrubFixtur
     assert fixture.bodies == {(GROUP, (5, 1))}
 
 
+async def test_an_unreadable_body_hides_no_damage_before_it(fixture, monkeypatch):
+    """The scan reads ahead, so it fails before the preceding bodies have been checked."""
+    effects = (Put(keys.blob(5, 1), b""), Put(keys.blob(5, 2), b""))
+    fixture.store.write([append(command(ENTRIES)), ApplyWrite(GROUP, ENTRIES, 1, effects)])
+    fixture.store.write([CompactLog(GROUP, LogBase(ENTRIES, 1, INITIAL_CONFIGURATION))])
+    fixture.overwrite(keys.BODY, keys.body(GROUP, 1, 5, 0), b"damaged")
+    scan = fixture.store.bodies
+
+    def fail_at_entry_6(group, *, after):
+        for key, body in scan(group, after=after):
+            if key == keys.body(GROUP, 1, 6, 0):
+                raise FileDamagedError("the checksum of a blob does not match", key)
+            yield key, body
+
+    monkeypatch.setattr(fixture.store, "bodies", fail_at_entry_6)
+    await fixture.scrub.run_pass()
+    assert fixture.bodies == {(GROUP, each) for each in ((5, 0), (5, 1), (5, 2), (6, 0))}
+
+
+async def test_a_snapshot_reports_a_damaged_body_instead_of_sending_it(fixture):
+    """It would replace the receiver's copy, which may be the last intact one."""
+    key = keys.body(GROUP, 1, 5, 0)
+    assert list(fixture.store.snapshot(GROUP).packs(bodies.is_intact))
+    fixture.overwrite(keys.BODY, key, b"damaged")
+    reported = []
+    fixture.store.on_damage(reported.append)
+    with pytest.raises(FileDamagedError, match="body 5-0"):
+        list(fixture.store.snapshot(GROUP).packs(bodies.is_intact))
+    assert [each.body_key for each in reported] == [key]
+
+
 async def test_a_pass_does_not_end_while_rows_are_unreadable(fixture: ScrubFixture) -> None:
     """`check repair` takes a complete pass for proof that every row has been read."""
     fixture.gives_up = False
