@@ -18,6 +18,9 @@ that the shard has no leader.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+from dataclasses import replace
+
 from mailraft.node.common.interfaces import (
     AppendEntries,
     Configuration,
@@ -30,6 +33,7 @@ from mailraft.node.common.interfaces import (
     ReplicaId,
     SaveHardState,
     StoredLog,
+    TruncateLog,
     Write,
 )
 from mailraft.node.engine.records import encode_configuration
@@ -77,10 +81,11 @@ def build_forced_configuration(stored: StoredLog) -> Configuration:
     return Configuration(version, (successor_id(stored.replica),))
 
 
-def build_writes(group: GroupId, stored: StoredLog) -> list[Write]:
+def build_writes(group: GroupId, stored: StoredLog, moved: Sequence[Entry] = ()) -> list[Write]:
     """Return the writes that force a replica, to be executed in one batch.
 
-    The caller must have applied every entry of the log first.
+    `moved` are the last entries of the log, which follow the new configuration. The caller must
+    have applied all other entries first.
     """
     configuration = build_forced_configuration(stored)
     [replica] = configuration.voters
@@ -89,12 +94,17 @@ def build_writes(group: GroupId, stored: StoredLog) -> list[Write]:
         stored.hard_state.term + 1,
     )
     payload = encode_configuration(configuration).SerializeToString()
+    entries = [Entry(index, term, EntryKind.CONFIGURATION, payload)]
+    for entry in moved:
+        entries.append(replace(entry, index=entries[-1].index + 1, term=term))
+    truncation = [TruncateLog(group, moved[0].index)] if moved else []
     return [
+        *truncation,
         ReplaceReplicaId(
             group, replica, LogBase(index - 1, stored.last_term, _latest_configuration(stored))
         ),
         SaveHardState(group, HardState(term, replica)),
-        AppendEntries(group, (Entry(index, term, EntryKind.CONFIGURATION, payload),)),
+        AppendEntries(group, tuple(entries)),
     ]
 
 

@@ -123,6 +123,7 @@ class Replica:
         # cached response is valid only while the token is the same.
         self.cache_token = object()
         self.leadership = Leadership()
+        self.led_term = 0  # The last term in which this replica has led since it was opened.
         self._leader_changed_s = now()
         # Each maintenance step holds this lock, so that client commands wait for one step at most.
         self.maintenance_lock = asyncio.Lock()
@@ -685,6 +686,8 @@ class Replica:
         if self.leadership.leader not in (0, leadership.leader):
             self._leader_changed_s = self._now()
         self.leadership = leadership
+        if leadership.leading:
+            self.led_term = leadership.term
         self._changes.mark_role(self.group)
         if not leadership.leading:
             self._queue.fail_all(self.not_leader_error())

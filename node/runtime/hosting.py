@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import logging
 import time
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
@@ -28,6 +28,7 @@ from mailraft.node.common.interfaces import (
     CommitFork,
     CompactLog,
     Configuration,
+    Entry,
     GroupId,
     LogBase,
     LogCorruptError,
@@ -46,6 +47,7 @@ from mailraft.node.mailstore.machine import MailStateMachine
 from mailraft.node.mailstore.splits import ownership
 from mailraft.node.replica.shard import Leadership, Replica
 from mailraft.node.replica.worklist import ReplicaWorklist
+from mailraft.node.runtime import deposed_tail
 from mailraft.node.runtime.loop import Runtime, now_s
 from mailraft.wire import feature_levels
 
@@ -186,12 +188,13 @@ class ReplicaManager:
             replica,
             stored.last_index,
         )
+        moved = self._read_deposed_tail(group, stored)
         self._host.remove_group(group)
         before = self._replicas.pop(group)
         before.stop("this replica was forced to become the only voter of its shard")
         self._store.forks.mark_forced(group)
         committed = self._store.view(group).pin()
-        self._apply_all(group, before.machine, stored)
+        self._apply(group, before.machine, stored.applied_index, stored.last_index - len(moved))
         history = forcing.count_forced_recoveries(configuration.version)
         first = forcing.first_index(history)
         effects = (
@@ -207,7 +210,7 @@ class ReplicaManager:
                 previous_history=forcing.history_number(stored.last_index),
             )
         applied = ApplyWrite(group, first, stored.hard_state.term + 1, effects)
-        self._store.write([*forcing.build_writes(group, stored), applied])
+        self._store.write([*forcing.build_writes(group, stored, moved), applied])
         self._open(group, replica)
         self._follow_split(self._replicas[group])
         return configuration
@@ -215,6 +218,7 @@ class ReplicaManager:
     def force_with_copy(self, group: GroupId, copy: Iterable[Write]) -> Configuration:
         """Replace the local replica's data with an imported copy, and make it the only voter."""
         self._store.write(copy)
+        self._replicas[group].led_term = 0  # The log is no longer the one that this replica wrote.
         return self.force(group)
 
     def adopt_fork(self, parent: GroupId, commit: CommitFork) -> None:
@@ -313,17 +317,28 @@ class ReplicaManager:
         applied = [each for at, each in stored.configurations if at <= index]
         return LogBase(index, term, applied[-1] if applied else stored.base.configuration)
 
-    def _apply_all(self, group: GroupId, machine: StateMachine, stored: StoredLog) -> None:
-        """Apply every remaining entry in a replica's log, whether it is known to be committed or
-        not.
-        """
-        applied, view = stored.applied_index, self._store.view(group)
-        while applied < stored.last_index:
-            entries = self._store.log(group).entries(applied + 1, stored.last_index, APPLY_BYTES)
-            for entry in entries:
-                effects = machine.apply(view, entry).effects
-                self._store.write([ApplyWrite(group, entry.index, entry.term, effects)])
-            applied = entries[-1].index
+    def _read_deposed_tail(self, group: GroupId, stored: StoredLog) -> list[Entry]:
+        """Return the entries that a forced recovery moves into the new history."""
+        status = self._host.status(group)
+        led_term = self._replicas[group].led_term
+        if group == META_GROUP or status is None or led_term != stored.last_term:
+            return []
+        commit_index = max(status.commit_index, stored.applied_index)
+        uncommitted = self._iter_entries(group, commit_index, stored.last_index)
+        return deposed_tail.select_movable(uncommitted, led_term)
+
+    def _apply(self, group: GroupId, machine: StateMachine, after: int, last: int) -> None:
+        """Apply entries of a replica's log, whether they are known to be committed or not."""
+        view = self._store.view(group)
+        for entry in self._iter_entries(group, after, last):
+            effects = machine.apply(view, entry).effects
+            self._store.write([ApplyWrite(group, entry.index, entry.term, effects)])
+
+    def _iter_entries(self, group: GroupId, after: int, last: int) -> Iterator[Entry]:
+        while after < last:
+            entries = self._store.log(group).entries(after + 1, last, APPLY_BYTES)
+            yield from entries
+            after = entries[-1].index
 
     def _mark_adopted(self) -> None:
         # The feature level is stored first, because this node's copy of the map does not contain

@@ -13,6 +13,7 @@ from mailraft.cluster.backup import create
 from mailraft.cluster.backup.format.envelope import DamagedBackupError
 from mailraft.cluster.backup.format.manifest import BackupManifest
 from mailraft.cluster.backup.format.store import DirectoryStore
+from mailraft.cluster.backup.restoring.base_backups import NotArchivedError
 from mailraft.cluster.backup.restoring.replay import RestoredShard, reconstruct_shard
 from mailraft.cluster.backup.restoring.restore import (
     ClusterRestoreResult,
@@ -43,6 +44,7 @@ class HistoryBackups:
         self.before_recovery: ShardMoment | None = None
         self.omitted_messages: set[int] = set()  # The state that was compared last lacks these.
         self._incomplete_ids: list[str] = []
+        self._has_wrong_time = False  # A backup was taken while a clock was wrong.
         self._stream: LogArchiver | None = None
         self._progress: list[ArchiveProgress] = []
 
@@ -110,6 +112,7 @@ class HistoryBackups:
         nodes = self._history.cluster.connect_backup()
         manifest = await create.create(nodes, self.store, full=full, allow_incomplete=True)
         self.check_omissions(manifest, faults)
+        self._has_wrong_time |= self._history.clock.is_wrong
         if manifest.describe_omission():
             self._incomplete_ids.append(manifest.id)
         return manifest
@@ -176,6 +179,9 @@ class HistoryBackups:
                 actual = history.read_all_accounts(shard)
                 self.omitted_messages = self._list_omitted(shard)
         except (CorruptAccountError, DamagedBackupError) as error:
+            # A backup that is dated in the future cannot bridge a gap for an earlier time.
+            if at_ms is not None and self._has_wrong_time and "the log has a gap" in str(error):
+                raise NotArchivedError(str(error)) from None
             raise GuaranteeViolation(self._classify_bad_backup(), f"{name}: {error}", 1) from None
         if all(actual != each.accounts for each in moments):
             # The candidate with the shortest difference is most likely the intended state.

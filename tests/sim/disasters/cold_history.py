@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 from random import Random
@@ -147,6 +147,19 @@ class ColdHistory(DisasterHistory):
         for name in sorted(lost - self.damaged - self.deleted_by_lost_history):
             raise GuaranteeViolation(ViolationKind.LOST, f"{describe(name)} is missing", 1)
         return lost
+
+    def put_back_lost_packs(self) -> bool:
+        names = self.list_lost_packs()
+        self.put_back(names)
+        return bool(names)
+
+    def put_back(self, names: Iterable[str]) -> None:
+        """Restore needed objects as if the bucket kept old versions."""
+        for name in sorted(names):
+            self.damaged.discard(name)
+            if name in self.monitor.needed or name in self.bucket.objects:
+                self.log(f"{describe(name)} is put back")
+                self.bucket.objects[name] = self.former_objects[name]
 
     def check_loss_is_permitted(self, position: Position, name: str) -> None:
         """Check a body that the product could not find again in the bucket."""

@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable
 
-from tests.sim.cold.monitor import describe
 from tests.sim.disasters.cold_history import ColdHistory
 from tests.sim.disasters.nodes import GROUP
 
@@ -37,21 +35,13 @@ async def repair_packs(history: ColdHistory) -> None:
             client, GROUP, history.backups.store, cluster.id, read=True
         )
     except errors.UnavailableError:
-        if history.bucket.faults == faults:
+        # A recall needs the free space of every member.
+        if history.bucket.faults == faults and cluster.is_level:
             raise
         return
     counts["bodies repaired from a backup"] += result.from_backup
     history.log(f"the lost packs are repaired, except for {result.remaining} bodies")
-    put_back(history, history.list_lost_packs())
-
-
-def put_back(history: ColdHistory, names: Iterable[str]) -> None:
-    """Restore needed objects as if the bucket kept old versions, so that the history continues."""
-    for name in sorted(names):
-        history.damaged.discard(name)
-        if name in history.monitor.needed or name in history.bucket.objects:
-            history.log(f"{describe(name)} is put back")
-            history.bucket.objects[name] = history.former_objects[name]
+    history.put_back_lost_packs()
 
 
 async def drop_unknown_packs(history: ColdHistory) -> None:

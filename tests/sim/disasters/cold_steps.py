@@ -158,7 +158,7 @@ async def damage_pack(history: ColdHistory, rng: Random) -> bool:
     if rng.random() < 0.5:
         await backup_steps.backup(history, rng, full=True)
     await cold_repair.repair_packs(history)
-    cold_repair.put_back(history, history.damaged)
+    history.put_back(history.damaged)
     return True
 
 

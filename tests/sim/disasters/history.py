@@ -95,6 +95,10 @@ class DisasterHistory:
     def create_cluster(self, name: str, **options: Any) -> SimulatedCluster:
         return SimulatedCluster(name, self.world.directory, self.world.network, **options)
 
+    def put_back_lost_packs(self) -> bool:
+        """Undo the loss of objects in a bucket, and return whether there was any."""
+        return False
+
     def read_all_accounts(self, shard: ReadableShard) -> Accounts:
         """Read all accounts and verify their bodies. Raise CorruptAccountError on a mismatch."""
         read = self.message_factory.read_account

@@ -36,11 +36,11 @@ async def rename(history: DisasterHistory, rng: Random) -> bool:
     with _allow_rename(history, old):
         has_ended = False
         if rng.random() < 0.4:
-            killed = rename_account(history.client, old, new)
+            killed = _run_rename(history, old, new)
             has_ended = await history.run_until_killed(killed, rng.randrange(1, 60))
             await history.backups.poll()
         if not has_ended and _is_unfinished(history, old, new):
-            work = rename_account(history.client, old, new)
+            work = _run_rename(history, old, new)
             await history.run_with_event(work, rng.randrange(60), deliver)
     await history.cluster.settle()
     _check_renamed(history, before, old, new, set(filter(None, arrived)))
@@ -58,10 +58,20 @@ async def resume_renames(history: DisasterHistory) -> None:
             if old not in readings:
                 before[old] = history.accounts[new]
             with _allow_rename(history, old):
-                await rename_account(history.client, old, new)
+                await _run_rename(history, old, new)
             _check_renamed(history, before, old, new, set())
     # A later recovery may continue from any state, but not from one that this one has discarded.
     history.renames = [each for each in history.renames if history.timeline.has_had(each[1])]
+
+
+async def _run_rename(history: DisasterHistory, old: str, new: str) -> None:
+    """Rename an account. If the command names a lost body, restore that, and repeat it."""
+    try:
+        await rename_account(history.client, old, new)
+    except errors.BlobCorruptError:
+        if not history.put_back_lost_packs():
+            raise
+        await rename_account(history.client, old, new)
 
 
 def _is_unfinished(history: DisasterHistory, old: str, new: str) -> bool:

@@ -109,8 +109,18 @@ class ShardModel(ClusterObserver):
             )
 
     def on_forced(self, node: SimulatedNode) -> None:
-        """Check that the replica has applied its entire log, including unacknowledged calls."""
+        """Check that each call in the replica's log is applied, or is in the new log."""
         surviving, commands = self.split_log(self.forced_log_end)
+        index, term, _ = node.store.applied(GROUP)
+        new_indexes = range(index + 1, node.log_end[1] + 1)
+        moved = [each for number in new_indexes for each in self._log[term, number].commands]
+        if moved:
+            assert commands[-len(moved) :] == moved
+            del commands[-len(moved) :]
+        for command in moved:
+            call = self.calls.get(command.request_id)
+            if call is not None and call.applied_index > surviving.index:
+                call.applied_index = 0  # Only the lost history has applied it.
         self.timeline.branch_after(surviving)
         expected = surviving.accounts
         for call, time_ms in self._iter_new_calls(surviving, commands):
@@ -119,7 +129,6 @@ class ShardModel(ClusterObserver):
         actual = self._read_accounts(live)
         if actual != expected:
             raise GuaranteeViolation.from_difference(ViolationKind.LOST, expected, actual)
-        index, term, _ = node.store.applied(GROUP)
         self.timeline.add(ShardMoment(index, read_shard_clock(live.view), actual, term))
 
     def _iter_new_calls(

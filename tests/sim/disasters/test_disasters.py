@@ -5,13 +5,15 @@ MAILRAFT_DISASTERS sets the number of histories.
 
 from __future__ import annotations
 
+import asyncio
 import os
 import subprocess
 import sys
 from collections import Counter
 
 import pytest
-from tests.sim.disasters.histories import draw_plan, run
+from tests.sim.disasters import client_steps, recovery_steps
+from tests.sim.disasters.histories import STEPS, HistoryPlan, PlannedStep, draw_plan, run
 from tests.sim.disasters.mutants import (
     MUTANTS,
     REPAIR_MUTANTS,
@@ -58,6 +60,28 @@ def test_cold_mail_survives_a_faulty_bucket(witness: bool) -> None:
         counts.update(outcome.counts.details)
     for name in ("bodies moved", "bodies repacked", "deletions of packs", "time-outs"):
         assert counts[name], name
+
+
+def test_a_deposed_leader_gives_its_last_mail_new_numbers(monkeypatch):
+    """Its successor has given the old UIDs to other mail. The model fails if they are reused."""
+
+    async def force_deposed_leader(history, rng):
+        cluster = history.cluster
+        survivor = cluster.leader
+        others = [each for each in cluster.members() if each is not survivor]
+        assert await client_steps.deliver(history, "alice", rng) == 1
+        cluster.isolate(others)
+        await asyncio.gather(*(client_steps.deliver(history, "alice", rng) for _ in range(2)))
+        cluster.isolate([survivor])
+        await cluster.settle()
+        assert await client_steps.deliver(history, "alice", rng) == 4
+        await recovery_steps.destroy_and_recover(history, others, rng)
+        assert history.accounts["alice"].messages.keys() & {1, 2, 3, 4} == {1, 2, 3}
+        return True
+
+    monkeypatch.setitem(STEPS, "deposed leader", force_deposed_leader)
+    outcome = run(HistoryPlan(1, (PlannedStep("deposed leader", 1),)))
+    assert outcome.fault is None
 
 
 @pytest.mark.slow
