@@ -202,6 +202,8 @@ async def test_pruning_finds_its_rows_in_the_cache(tmp_path, monkeypatch):
     monkeypatch.setattr(manager, "START_DELAY_S", 3_600)
     monkeypatch.setattr(pruning_prefetch, "BATCH_RECORDS", 50)
     monkeypatch.setattr(pruning_prefetch, "BATCHES_AHEAD", 4)
+    # After a slow commit, a step would grow beyond this reduced distance.
+    monkeypatch.setattr(housekeeper, "PRUNING_SHARE", 0.0)
     monkeypatch.setattr(housekeeper, "STEPS_PER_ROUND_MAX", 1)
     async with run_cold_cluster(tmp_path) as cluster:
         node = cluster.node
