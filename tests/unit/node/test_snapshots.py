@@ -209,7 +209,7 @@ def test_a_feed_resumes_after_the_acknowledged_packs() -> None:
     class Source:
         totals = None
 
-        def packs(self) -> list[SnapshotPack]:
+        def packs(self, _is_intact) -> list[SnapshotPack]:
             return [SnapshotPack(n, 1, 1, b"x" * 10, 0) for n in range(6)]
 
     feed = snapshot_sender._PackFeed(Source())  # type: ignore[arg-type]
@@ -230,7 +230,7 @@ def test_a_step_combines_small_packs_and_can_be_resumed_in_the_middle() -> None:
     """A step is limited in size, and packs that were read but never sent are not skipped."""
     rows = bytes(snapshot_sender.STEP_BYTES // 4)
     packs = (SnapshotPack(number, 1, 1, rows, 0) for number in range(7))
-    feed = snapshot_sender._PackFeed(SimpleNamespace(packs=lambda: packs))
+    feed = snapshot_sender._PackFeed(SimpleNamespace(packs=lambda _is_intact: packs))
     assert [pack.number for pack in feed.take_step()] == [0, 1, 2, 3]
     feed.resume(1)
     assert [pack.number for pack in feed.take_step()] == [1, 2, 3, 4]
