@@ -22,6 +22,7 @@ from mailraft.cluster.ops.nodes import NodePool
 from mailraft.cluster.ops.recovery import ForcedRecovery, LostGroup
 from mailraft.node.common.interfaces import get_node_number, is_witness
 from mailraft.node.consensus.forcing import count_forced_recoveries, first_index
+from mailraft.node.consensus.settings import RaftSettings
 from mailraft.node.recovery.service import LEADER_CONTACT_S
 from mailraft.wire.credentials import Insecure
 
@@ -81,6 +82,8 @@ async def recover(history: DisasterHistory) -> None:
     await cluster.heal()
     await cluster.wait_until(lambda: cluster.leader is None, "the end of the old leadership")
     await asyncio.sleep(0.05)  # The frames that were on their way arrive.
+    if history.uses_witness:
+        await asyncio.sleep(RaftSettings().witness_discard_s)  # It discards what was replicated.
     history.clock.skip_ms(int(1000 * LEADER_CONTACT_S) + 1)
     best = max(_list_log_ends(history), default=(0, 0))
     async with NodePool(cluster.map, Insecure()) as pool:

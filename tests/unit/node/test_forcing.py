@@ -10,11 +10,12 @@ import grpc
 import pytest
 
 from mailraft.client import NewMessage
+from mailraft.internal.v1 import command_pb2, recovery_service_pb2_grpc
 from mailraft.internal.v1 import recovery_service_pb2 as pb
-from mailraft.internal.v1 import recovery_service_pb2_grpc
 from mailraft.node.common.interfaces import (
     Configuration,
     Entry,
+    EntryKind,
     HardState,
     LogBase,
     ReplicaId,
@@ -24,6 +25,7 @@ from mailraft.node.common.interfaces import (
 from mailraft.node.consensus import forcing
 from mailraft.node.consensus.host import RaftHost
 from mailraft.node.peers.clocks import SILENCE_S_MAX
+from mailraft.node.runtime import deposed_tail
 from mailraft.v1 import error_pb2
 from mailraft.wire import errors
 from mailraft.wire.credentials import Insecure, open_channel
@@ -38,6 +40,12 @@ async def nodes(tmp_path: Path) -> AsyncIterator[ThreeNodes]:
     """Yield a running cluster of three nodes that each store ten messages."""
     async with run_three_nodes(tmp_path, messages=10) as result:
         yield result
+
+
+def encode_commands(*actions: str) -> bytes:
+    """Return the payload of an entry with an empty command for each action."""
+    commands = [{action: {}} for action in actions]
+    return command_pb2.CommandBatch(commands=commands).SerializeToString()
 
 
 def recovery_stub(nodes: ThreeNodes, number: int) -> Any:
@@ -94,6 +102,23 @@ async def stop_nodes(nodes: ThreeNodes, monkeypatch: pytest.MonkeyPatch, *lost: 
     monkeypatch.setattr("mailraft.node.recovery.service.LEADER_CONTACT_S", 0.5)
     for number in lost:
         await nodes.stop(number)
+
+
+@pytest.mark.parametrize(
+    "obstacle",
+    [
+        Entry(2, 6, EntryKind.COMMAND, encode_commands("deliver")),
+        Entry(2, 7, EntryKind.CONFIGURATION),
+        Entry(2, 7, EntryKind.COMMAND, encode_commands("deliver", "split")),
+        Entry(2, 7, EntryKind.COMMAND, encode_commands("cold")),
+        Entry(2, 7, EntryKind.COMMAND, encode_commands("adjust_clock")),
+    ],
+    ids=["another leader", "configuration", "split", "cold", "clock"],
+)
+def test_only_the_last_commands_of_a_deposed_leader_are_moved(obstacle):
+    """An entry that must stay in the old history keeps the earlier ones there too."""
+    first, third = (Entry(each, 7, EntryKind.COMMAND, encode_commands("append")) for each in (1, 3))
+    assert deposed_tail.select_movable([first, obstacle, third], led_term=7) == [third]
 
 
 def test_the_forced_identity_exceeds_any_that_the_lost_voters_can_have_used() -> None:

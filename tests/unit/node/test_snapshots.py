@@ -5,7 +5,7 @@ from __future__ import annotations
 import random
 import shutil
 import time
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 from types import SimpleNamespace
 from unittest.mock import Mock
@@ -209,11 +209,10 @@ def test_a_feed_resumes_after_the_acknowledged_packs() -> None:
     class Source:
         totals = None
 
-        def packs(self, _is_intact) -> list[SnapshotPack]:
-            return [SnapshotPack(n, 1, 1, b"x" * 10, 0) for n in range(6)]
+        def packs(self, _is_intact) -> Iterator[SnapshotPack]:
+            return (SnapshotPack(n, 1, 1, b"x" * 10, 0) for n in range(6))
 
     feed = snapshot_sender._PackFeed(Source())  # type: ignore[arg-type]
-    feed._packs = iter(Source().packs())
     assert [feed.take().number for _ in range(4)] == [0, 1, 2, 3]  # type: ignore[union-attr]
     assert feed.in_flight_bytes == 40
     feed.acknowledge(2)
