@@ -156,7 +156,7 @@ class AccountReading:
     bodies: dict[int, tuple[int, int]]  # The log index and the ordinal of each message's body.
     # Maps each identifier that a client may cache to its object, which must never change.
     names: dict[tuple[Any, ...], object]
-    is_being_renamed: bool  # The account is the source or the copy of an unfinished rename.
+    rename_marks: set[str]  # The attributes that mark the source or the copy of a rename.
 
 
 class MessageFactory:
@@ -233,8 +233,8 @@ class MessageFactory:
         contents = AccountModel(mailboxes, messages, documents)
         names["state", account, *incarnation, record.modseq] = contents
         mailbox_numbers = {mailbox: n for n, mailbox in original_names.items()}
-        is_marked = any(each.key in (RENAME_SOURCE, RENAME_COPY) for each in record.attributes)
-        return AccountReading(contents, mailbox_numbers, numbers, positions, names, is_marked)
+        marks = {each.key for each in record.attributes} & {RENAME_SOURCE, RENAME_COPY}
+        return AccountReading(contents, mailbox_numbers, numbers, positions, names, marks)
 
     def _compare(self, number: int, read: Callable[[], bytes]) -> None:
         try:

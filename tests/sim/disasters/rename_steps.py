@@ -16,6 +16,7 @@ from tests.sim.disasters.violations import GuaranteeViolation, ViolationKind
 
 from mailraft.accounts.renaming.account import rename_account
 from mailraft.wire import errors
+from mailraft.wire.reserved_attributes import RENAME_COPY, RENAME_SOURCE
 
 
 async def rename(history: DisasterHistory, rng: Random) -> bool:
@@ -51,7 +52,7 @@ async def resume_renames(history: DisasterHistory) -> None:
     """Run each rename again in whose middle a forced recovery has continued."""
     for old, new in history.renames:
         readings = history.model.readings
-        if any(readings[each].is_being_renamed for each in (old, new) if each in readings):
+        if _has_mark(history, old, RENAME_SOURCE) or _has_mark(history, new, RENAME_COPY):
             history.log(f"resume the rename of {old} to {new}")
             history.counts.details["renames that were resumed after a forced recovery"] += 1
             before = {name: each for name, each in history.accounts.items() if name != new}
@@ -75,8 +76,12 @@ async def _run_rename(history: DisasterHistory, old: str, new: str) -> None:
 
 
 def _is_unfinished(history: DisasterHistory, old: str, new: str) -> bool:
-    readings = history.model.readings
-    return old in readings or readings[new].is_being_renamed
+    return old in history.model.readings or _has_mark(history, new, RENAME_COPY)
+
+
+def _has_mark(history: DisasterHistory, account: str, mark: str) -> bool:
+    reading = history.model.readings.get(account)
+    return reading is not None and mark in reading.rename_marks
 
 
 def _allow_rename(history: DisasterHistory, old: str):
