@@ -164,7 +164,9 @@ class ColdHistory(DisasterHistory):
     def check_loss_is_permitted(self, position: Position, name: str) -> None:
         """Check a body that the product could not find again in the bucket."""
         unneeded = self.bucket.objects.keys() - self.monitor.needed
-        if any(position in read_positions(self.storage, each) for each in unneeded):
+        # A cluster that was restored into the same bucket has other bodies at the same positions.
+        own = [each for each in unneeded if each.split("/")[0] == name.split("/")[0]]
+        if any(position in read_positions(self.storage, each) for each in own):
             description = f"body {position} is not salvaged, although the bucket has a copy"
             raise GuaranteeViolation(ViolationKind.UNREADABLE, description)
         if any(position in each.deleted for each in self.lost_monitors):

@@ -102,6 +102,7 @@ class SimulatedNode:
         self.up = False
         self.first_map = cluster.map
         self.quarantined_log_end = 0, 0  # The last term and index of the log in quarantine.
+        self.log_end_when_forced = 0, 0
         self.process = SimulatedProcess(number)
 
     # ---- lifecycle -------------------------------------------------------------------------------
@@ -158,6 +159,7 @@ class SimulatedNode:
             return result
 
         def force_and_report(group):
+            self.log_end_when_forced = self.log_end
             configuration = force(group)
             self.cluster.observer.on_forced(self)
             return configuration

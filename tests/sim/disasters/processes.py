@@ -61,9 +61,9 @@ def get_process() -> SimulatedProcess:
     return _current.get(_OUTSIDE)
 
 
-def create_owned_task(loop, work, context=None):
+def create_owned_task(loop, work, context=None, **options):
     """Create a task, and assign it to the process of its context. This is a task factory."""
-    task = asyncio.Task(work, loop=loop, context=context)
+    task = asyncio.Task(work, loop=loop, context=context, **options)
     owner = _current.get(None) if context is None else context.get(_current)
     if owner is not None:
         owner.adopt(task)

@@ -110,7 +110,8 @@ class ShardModel(ClusterObserver):
 
     def on_forced(self, node: SimulatedNode) -> None:
         """Check that each call in the replica's log is applied, or is in the new log."""
-        surviving, commands = self.split_log(self.forced_log_end)
+        # A leader that has not yet stepped down can append a chore after the plan was made.
+        surviving, commands = self.split_log(max(self.forced_log_end, node.log_end_when_forced))
         index, term, _ = node.store.applied(GROUP)
         new_indexes = range(index + 1, node.log_end[1] + 1)
         moved = [each for number in new_indexes for each in self._log[term, number].commands]
