@@ -102,7 +102,6 @@ class SimulatedNode:
         self.up = False
         self.first_map = cluster.map
         self.quarantined_log_end = 0, 0  # The last term and index of the log in quarantine.
-        self.log_end_when_forced = 0, 0
         self.process = SimulatedProcess(number)
 
     # ---- lifecycle -------------------------------------------------------------------------------
@@ -159,7 +158,6 @@ class SimulatedNode:
             return result
 
         def force_and_report(group):
-            self.log_end_when_forced = self.log_end
             configuration = force(group)
             self.cluster.observer.on_forced(self)
             return configuration

@@ -110,14 +110,15 @@ class ShardModel(ClusterObserver):
 
     def on_forced(self, node: SimulatedNode) -> None:
         """Check that each call in the replica's log is applied, or is in the new log."""
-        # A leader that has not yet stepped down can append a chore after the plan was made.
-        surviving, commands = self.split_log(max(self.forced_log_end, node.log_end_when_forced))
         index, term, _ = node.store.applied(GROUP)
-        new_indexes = range(index + 1, node.log_end[1] + 1)
-        moved = [each for number in new_indexes for each in self._log[term, number].commands]
-        if moved:
-            assert commands[-len(moved) :] == moved
-            del commands[-len(moved) :]
+        end = self.forced_log_end
+        moved = []
+        # The successor of a deposed leader may have committed the entries that were moved.
+        for number in range(node.log_end[1], index, -1):
+            assert self._log[term, number].commands == self._log[end].commands
+            moved += self._log[end].commands
+            end = self._log[end].previous_term, end[1] - 1
+        surviving, commands = self.split_log(end)
         for command in moved:
             call = self.calls.get(command.request_id)
             if call is not None and call.applied_index > surviving.index:
