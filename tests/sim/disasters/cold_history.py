@@ -148,6 +148,12 @@ class ColdHistory(DisasterHistory):
             raise GuaranteeViolation(ViolationKind.LOST, f"{describe(name)} is missing", 1)
         return lost
 
+    @contextmanager
+    def suspend_bucket_faults(self) -> Iterator[None]:
+        self.clock.skip_ms(MINUTE_MS)  # A node remembers a failed check for a few seconds.
+        with mock.patch.multiple(self.bucket, fault_rate=0.0, is_down=False):
+            yield
+
     def put_back_lost_packs(self) -> bool:
         names = self.list_lost_packs()
         self.put_back(names)
@@ -165,7 +171,8 @@ class ColdHistory(DisasterHistory):
         """Check a body that the product could not find again in the bucket."""
         unneeded = self.bucket.objects.keys() - self.monitor.needed
         # A cluster that was restored into the same bucket has other bodies at the same positions.
-        own = [each for each in unneeded if each.split("/")[0] == name.split("/")[0]]
+        cluster_directory = name.partition("/")[0]
+        own = [each for each in unneeded if each.startswith(f"{cluster_directory}/")]
         if any(position in read_positions(self.storage, each) for each in own):
             description = f"body {position} is not salvaged, although the bucket has a copy"
             raise GuaranteeViolation(ViolationKind.UNREADABLE, description)
@@ -263,8 +270,7 @@ class _ColdBackups(HistoryBackups):
             if history.bucket.faults == faults:
                 raise
             history.log("the bucket interrupts the restore, which is repeated")
-            history.clock.skip_ms(MINUTE_MS)  # A node remembers a failed check for a few seconds.
-            with mock.patch.multiple(history.bucket, fault_rate=0.0, is_down=False):
+            with history.suspend_bucket_faults():
                 return await super().restore_cluster(target)
 
 

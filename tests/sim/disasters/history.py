@@ -95,6 +95,10 @@ class DisasterHistory:
     def create_cluster(self, name: str, **options: Any) -> SimulatedCluster:
         return SimulatedCluster(name, self.world.directory, self.world.network, **options)
 
+    def suspend_bucket_faults(self) -> AbstractContextManager[None]:
+        """Let all requests to a bucket succeed for a while."""
+        return nullcontext()
+
     def put_back_lost_packs(self) -> bool:
         """Undo the loss of objects in a bucket, and return whether there was any."""
         return False

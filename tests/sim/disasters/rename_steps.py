@@ -66,13 +66,15 @@ async def resume_renames(history: DisasterHistory) -> None:
 
 
 async def _run_rename(history: DisasterHistory, old: str, new: str) -> None:
-    """Rename an account. If the command names a lost body, restore that, and repeat it."""
+    """Rename an account. If a fault of the bucket stops the command, end it, and repeat that."""
     try:
         await rename_account(history.client, old, new)
-    except errors.BlobCorruptError:
-        if not history.put_back_lost_packs():
+    except (errors.BlobCorruptError, errors.ColdStorageUnavailableError):
+        has_lost_packs = history.put_back_lost_packs()
+        if not has_lost_packs and not history.backups.count_bucket_faults():
             raise
-        await rename_account(history.client, old, new)
+        with history.suspend_bucket_faults():
+            await rename_account(history.client, old, new)
 
 
 def _is_unfinished(history: DisasterHistory, old: str, new: str) -> bool:
