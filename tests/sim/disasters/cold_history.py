@@ -251,7 +251,10 @@ class _ColdBackups(HistoryBackups):
         history = self._history
         has_faults = history.bucket.faults > bucket_faults
         excused = history.monitor.needed if has_faults else history.list_lost_packs()
-        omitted = manifest.shard(GROUP).omitted
+        # A purge may have deleted a body while the backup was running.
+        omitted = [
+            each for each in manifest.shard(GROUP).omitted if each not in history.monitor.deleted
+        ]
         if wrong := [
             each for each in omitted if history.monitor.locations.get(each) not in excused
         ]:
