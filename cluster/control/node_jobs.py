@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from dataclasses import replace
 
+from mailraft.cluster.control import witness_moves
 from mailraft.cluster.control.disk_budget import get_balance_floor
 from mailraft.cluster.control.disk_placement import MovePlan, fit_moves, plan_shedding
 from mailraft.cluster.control.observed import (
@@ -27,7 +28,7 @@ from mailraft.cluster.control.topology.placement import (
     compute_repair,
     compute_target,
 )
-from mailraft.cluster.control.topology.witnesses import explain_unsafe_move, select_shard_nodes
+from mailraft.cluster.control.topology.witnesses import select_shard_nodes
 from mailraft.cluster.control.topology.zones import PlacementError, PlacementNode, Topology
 from mailraft.internal.v1 import meta_pb2
 from mailraft.node.common.interfaces import META_GROUP, GroupId, get_node_number
@@ -82,7 +83,11 @@ def list_dead_nodes(observed: ClusterObservation) -> set[int]:
 def plan_disk_relief(observed: ClusterObservation, capacity: int) -> Iterator[StartJobAction]:
     """Yield the moves that take replicas off the disks that lack space."""
     if capacity > 0:
-        moves = [m for m in plan_shedding(observed) if _satisfies_witness_rules(observed, m)]
+        moves = [
+            each
+            for each in plan_shedding(observed)
+            if witness_moves.satisfies_witness_rules(observed, each)
+        ]
         yield from _start_moves(observed, moves, capacity, parent="")
 
 
@@ -201,7 +206,7 @@ def _list_wanted_moves(observed: ClusterObservation, without: set[int] | None) -
     shards: Placement = {shard.id: _get_voter_nodes(shard) for shard in observed.map.shards}
     meta: Placement = {META_GROUP: _get_voter_nodes(observed.map.meta)}
     per_shard = observed.settings.replicas_per_shard
-    planned = _plan_promotions(
+    planned = witness_moves.plan_promotions(
         observed, {node.id for node in nodes if not node.witness} & accepting
     )
     for current, replication, candidates in (
@@ -220,7 +225,7 @@ def _list_wanted_moves(observed: ClusterObservation, without: set[int] | None) -
             for move in compute_moves(current, desired, [*nodes, *absent_witnesses])
             if (move.add in accepting if move.add else len(current[move.shard]) > replication)
         )
-    return [move for move in planned if _satisfies_witness_rules(observed, move)]
+    return witness_moves.select_possible(observed, planned, nodes)
 
 
 def _choose_placement(
@@ -251,35 +256,6 @@ def _choose_placement(
         },
     )
     return {**repaired, **changes}
-
-
-def _plan_promotions(observed: ClusterObservation, full_nodes: set[int]) -> list[ReplicaMove]:
-    """Return the moves that replace the witnesses on promoted nodes with full replicas."""
-    return [
-        ReplicaMove(shard.id, add=each.node_id, remove=each.node_id)
-        for shard in observed.map.shards
-        for each in shard.replicas
-        if each.witness and each.role == _VOTER and each.node_id in full_nodes
-    ]
-
-
-def _satisfies_witness_rules(observed: ClusterObservation, move: ReplicaMove) -> bool:
-    """Return whether a move could finish now, in a shard that has or gets a witness.
-
-    Unreachable full replicas do not count. A move that waited for one would block its replacement.
-    """
-    shard, target = observed.group(move.shard), observed.node(move.add) if move.add else None
-    assert shard is not None
-    adds_witness = target is not None and target.witness and move.shard != META_GROUP
-    voters = [each for each in shard.replicas if each.role == _VOTER]
-    if not adds_witness and not any(each.witness for each in voters):
-        return True
-    staying = [each for each in voters if each.node_id != move.remove]
-    full = sum(not each.witness and not observed.is_unreachable(each.node_id) for each in staying)
-    full += target is not None and not adds_witness and move.add != move.remove
-    witnesses = sum(each.witness for each in staying) + adds_witness
-    # A witness that leaves counts until it has left.
-    return not explain_unsafe_move(full, max(1, witnesses), adds_witness=adds_witness)
 
 
 def _get_voter_nodes(shard: cluster_pb2.Shard) -> tuple[int, ...]:

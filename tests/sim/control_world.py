@@ -392,7 +392,7 @@ class ControlWorld:
             if voters != group.committed.voters or group.configuration.learners:
                 return False
             if any(get_node_number(each) in lost for each in voters):
-                if not self._too_few(lost):
+                if not self.has_too_few_hosts(lost):
                     return False
                 continue
             if len(voters) != 3:
@@ -421,7 +421,7 @@ class ControlWorld:
         """Return whether an open job is legitimately waiting for nodes, and reports that it is."""
         if job.spec.HasField("decommission"):
             is_reported = job.activity == "waiting for nodes that can accept its replicas"
-            return is_reported and self._too_few(lost)
+            return is_reported and self.has_too_few_hosts(lost)
         active = {node.id for node in self.map.nodes if node.state == _ACTIVE} - {*lost}
         return job.activity == "waiting for other nodes that can lead" and any(
             active.isdisjoint(
@@ -431,7 +431,7 @@ class ControlWorld:
             if get_node_number(group.leader) == job.spec.drain.node_id
         )
 
-    def _too_few(self, lost: Sequence[int]) -> bool:
+    def has_too_few_hosts(self, lost: Sequence[int]) -> bool:
         eligible = {
             node.host or str(node.id)
             for node in self.map.nodes

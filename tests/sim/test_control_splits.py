@@ -47,6 +47,10 @@ def run_history(seed):
         world.step()
     for number in lost:
         world.reactivate(number)
+    if lost and world.has_too_few_hosts(lost):
+        # A split rightly waits until the child's lost replica has been replaced.
+        for number in world.nodes:
+            world.reactivate(number)
     world.heal(lost)
     for job in map(world.job, filter(None, jobs)):
         assert (job.state == JOB_STATE_SUCCEEDED) == (job.spec.split.child_shard in world.groups)

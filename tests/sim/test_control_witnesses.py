@@ -15,7 +15,7 @@ from tests.sim.control_world import CALM_STEPS, ControlWorld
 from tests.sim.test_control import FAULT_STEPS, SEED0, disturb
 from tests.sim.watch import PropertyError
 
-from mailraft.cluster.control import moves, node_jobs
+from mailraft.cluster.control import moves, node_jobs, witness_moves
 from mailraft.cluster.control import plan as planning
 from mailraft.cluster.control.meta import jobs
 from mailraft.cluster.control.observed import ClusterObservation
@@ -230,9 +230,8 @@ def test_a_witness_leads_nothing_and_a_drain_does_not_count_on_it() -> None:
     assert world.job(job).activity == "waiting for other nodes that can lead"
 
 
-def test_a_move_ends_if_a_full_replica_is_lost_halfway() -> None:
-    """A move that cannot remove the old witness ends, so that the lost replica is replaced."""
-    world = WitnessWorld(6)
+def lose_a_full_replica_beside_two_witnesses(world: WitnessWorld) -> int:
+    """Crash a full node in the middle of a witness's move, and return its number."""
     new_witness, group = world.add_node(witness=True), world.groups[1]
     move = job_pb2.MoveSpec(shard=1, from_node_id=WITNESS, to_node_id=new_witness)
     world.begin(job_pb2.JobSpec(move=move))
@@ -240,10 +239,31 @@ def test_a_move_ends_if_a_full_replica_is_lost_halfway() -> None:
     lost = 3 - get_node_number(group.leader)
     world.crash(lost)
     group.match[next(each for each in group.members if get_node_number(each) == lost)] = 1
+    return lost
+
+
+def test_a_move_ends_if_a_full_replica_is_lost_halfway() -> None:
+    """A move that cannot remove the old witness ends, so that the lost replica is replaced."""
+    world = WitnessWorld(6)
+    lost = lose_a_full_replica_beside_two_witnesses(world)
     world.add_node()
     world.run_until(lambda: not any(lost in f for f, _ in world.list_voters()), 300, "replaced")
     world.heal([lost])
     assert {len(witnesses) for _, witnesses in world.list_voters()} == {1}
+
+
+def test_a_lost_replica_is_replaced_although_both_witnesses_are_promoted() -> None:
+    """The promotions need a second full replica, so they cannot be its replacement."""
+    world = WitnessWorld(6)
+    lost = lose_a_full_replica_beside_two_witnesses(world)
+    world.run_until(lambda: not world.open_moves, 300, "cancelled")
+    assert world.begin(promote(WITNESS))
+    assert world.begin(promote(WITNESS + 1))
+    world.add_node(witness=True)
+    world.add_node()
+    world.finish(decommission(lost))
+    world.run_until(lambda: not world.open_jobs, CALM_STEPS, "idle")
+    assert all(len(full) >= 3 and not witnesses for full, witnesses in world.list_voters())
 
 
 # ---- mutants -------------------------------------------------------------------------------------
@@ -256,7 +276,7 @@ def accept_any_move(patch: Patch) -> None:
 
 def plan_moves_that_cannot_finish(patch: Patch) -> None:
     """Make the controller start a move although a full replica that it needs is down."""
-    patch.setattr(node_jobs, "_satisfies_witness_rules", lambda *_: True)
+    patch.setattr(witness_moves, "satisfies_witness_rules", lambda *_: True)
 
 
 def transfer_to_a_witness(patch: Patch) -> None:
@@ -273,6 +293,11 @@ def wait_for_a_lost_replica(patch: Patch) -> None:
 def keep_a_second_witness(patch: Patch) -> None:
     """Make the controller keep the witness that an interrupted move has left behind."""
     patch.setattr(node_jobs, "plan_surplus_witness_removals", lambda *_: iter(()))
+
+
+def only_remove_a_lost_replica(patch: Patch) -> None:
+    """Make the controller wait for promotions that need the replacement of a lost replica."""
+    patch.setattr(witness_moves, "_choose_full_node", lambda *_: None)
 
 
 def add_beside_the_witness(patch: Patch) -> None:
@@ -298,6 +323,10 @@ def balance_during_a_promotion() -> None:
         (transfer_to_a_witness, balance_during_a_promotion),
         (wait_for_a_lost_replica, test_a_move_ends_if_a_full_replica_is_lost_halfway),
         (keep_a_second_witness, test_a_move_ends_if_a_full_replica_is_lost_halfway),
+        (
+            only_remove_a_lost_replica,
+            test_a_lost_replica_is_replaced_although_both_witnesses_are_promoted,
+        ),
         (add_beside_the_witness, test_a_witness_is_promoted),
     ],
 )

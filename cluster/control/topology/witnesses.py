@@ -13,6 +13,8 @@ scenarios and mutants:
 - A move starts only if two reachable full replicas will remain, and ends early if one of them is
   lost. A shard has one move at a time, so a waiting move would prevent the replacement of the lost
   replica.
+- A lost full replica is replaced on another node before any promotion, which needs two full
+  replicas. Otherwise, each would wait for the other.
 """
 
 from __future__ import annotations
