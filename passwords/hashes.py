@@ -29,6 +29,7 @@ _LEVEL_3_CRYPTS: Final = (
 _CRYPTS: Final = (*_LEVEL_3_CRYPTS, "MD5-CRYPT", "DES-CRYPT")
 _PLAINTEXT: Final = ("PLAIN", "CLEAR", "CLEARTEXT", "PLAIN-TRUNC")
 SCHEMES: Final = (*_CRYPTS, *digests.SCHEMES, *iterated.SCHEMES, "DIGEST-MD5")
+ENCODINGS: Final = ("HEX", "B64", "BASE64")
 
 PasswordChecker = Callable[[bytes], bool]
 
@@ -92,7 +93,7 @@ def from_dovecot(field: str, user: str) -> str:
     if not field.startswith(("{", "$")):
         field = "{CRYPT}" + field  # This is Dovecot's default scheme.
     scheme, encoding, data = _split(field)
-    if encoding not in ("", "HEX", "B64", "BASE64"):
+    if encoding and encoding not in ENCODINGS:
         raise ValueError("unknown password encoding: use HEX, B64 or BASE64")
     if scheme in _PLAINTEXT:
         text = _decode_text(encoding, data)

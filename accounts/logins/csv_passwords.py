@@ -13,7 +13,7 @@ from collections.abc import Iterable
 from typing import Final, NamedTuple
 
 from mailraft.accounts.logins.csv_columns import CsvHeader, fold_word
-from mailraft.accounts.logins.passwords import PLAIN
+from mailraft.accounts.logins.passwords import PLAIN, is_of_default_scheme
 from mailraft.passwords import hashes
 
 _SCHEME: Final = re.compile(r"\{([\w-]{1,20})(\.\w{1,20})?\}")
@@ -151,7 +151,7 @@ def parse_password(
         if prefix is None:
             raise ValueError("the password hash function must be MD5, SHA-1 or crypt")
         return CellPassword(prefix + cell)
-    if _CRYPT_HASH.fullmatch(cell):
+    if _CRYPT_HASH.fullmatch(cell) and not is_of_default_scheme(cell, default_scheme):
         return CellPassword(cell)
     return _parse_bare_value(cell, default_scheme, is_hash=is_hash, is_generated=is_generated)
 

@@ -18,6 +18,7 @@ from enum import Enum
 from typing import Final
 
 from mailraft.accounts.logins.csv_passwords import is_placeholder
+from mailraft.accounts.logins.passwords import is_of_default_scheme
 from mailraft.accounts.personal_names import parse_personal_name
 from mailraft.common.sizes import find_ambiguity, parse_size
 from mailraft.wire import limits
@@ -118,7 +119,8 @@ def parse(content: bytes, default_scheme: str = "") -> Iterator[PasswdEntry]:
 
 
 def _apply_default_scheme(scheme: str, entry: PasswdEntry) -> None:
-    if not entry.password or entry.password.startswith(("{", "$")):
+    has_scheme = entry.password.startswith(("{", "$"))
+    if not entry.password or (has_scheme and not is_of_default_scheme(entry.password, scheme)):
         return
     # The "x" of /etc/passwd must not become a plaintext password.
     if is_placeholder(entry.password):

@@ -21,6 +21,7 @@ _HINT = "see: mailraft account password --help"
 PLAIN: Final = "PLAIN"
 # An import can be told that the passwords without a scheme have one of these.
 DEFAULT_SCHEMES: Final = (PLAIN, *sorted(hashes.SCHEMES))
+_PBKDF2_HASH: Final = re.compile(r"\$1\$[^$]*\$\d+\$[^$]+")  # MD5-crypt has no number of rounds.
 _LABELLED_HASH: Final = re.compile(
     rf"\{{(?i:{'|'.join(hashes.SCHEMES)})(?:\.\w+)?\}}\S{{13,}}"
     r"|\$(?:[1567]|2[abxy]|g?y|argon2id?)\$\S{20,}"
@@ -29,10 +30,19 @@ _LABELLED_HASH: Final = re.compile(
 
 def parse_default_scheme(text: str) -> str:
     """Return the name of a scheme in upper case, or "" for no text. Raises SettingsError."""
-    scheme = text.upper()
-    if scheme and scheme not in DEFAULT_SCHEMES:
+    scheme, dot, encoding = text.upper().partition(".")
+    if scheme in ("CLEAR", "CLEARTEXT"):
+        scheme = PLAIN
+    if text and scheme not in DEFAULT_SCHEMES:
         raise SettingsError(f"the default scheme must be one of {', '.join(DEFAULT_SCHEMES)}")
-    return scheme
+    if dot and encoding not in hashes.ENCODINGS:
+        raise SettingsError("the encoding of the default scheme must be HEX, B64 or BASE64")
+    return scheme + dot + encoding
+
+
+def is_of_default_scheme(password: str, scheme: str) -> bool:
+    """Return whether a password that begins like a crypt hash has the default scheme instead."""
+    return scheme == "PBKDF2" and bool(_PBKDF2_HASH.fullmatch(password))
 
 
 def resembles_hash(password: str) -> bool:

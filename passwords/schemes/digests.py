@@ -5,6 +5,7 @@ from __future__ import annotations
 import base64
 import hashlib
 import hmac
+import string
 from collections.abc import Callable
 from typing import Final, NamedTuple
 
@@ -74,9 +75,12 @@ def parse(scheme: str, encoding: str, data: str) -> Verifier:
     expected, salt = raw[: digest.size_bytes], raw[digest.size_bytes :]
     if len(expected) < digest.size_bytes or bool(salt) != digest.salted:
         raise ValueError(f"invalid {scheme} hash: unexpected length of {len(raw)} bytes")
+    # Hexadecimal digits are also valid base64, but they then decode to another digest.
+    is_mislabelled = digest.salted and not encoding and set(data) <= set(string.hexdigits)
     return Verifier(
         lambda password: hmac.compare_digest(digest.compute(password + salt), expected),
         in_level_3=digest.in_level_3 and not detected,
+        defect=f"the hash is hexadecimal, so its scheme is {scheme}.HEX" if is_mislabelled else "",
     )
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 import json
 import time
 from collections.abc import Iterator
@@ -511,6 +512,26 @@ def test_a_csv_file_is_previewed_and_imported(admin: Admin) -> None:
     assert admin.client.get_account("bob@example.org").disabled
     report = json.loads(admin.run("import", str(admin.file), "--json").stdout)
     assert [each["action"] for each in report["accounts"]] == ["keep", "keep"]
+
+
+@pytest.mark.parametrize("start", ["Email,Password\nann@example.org,", "ann@example.org:"])
+def test_the_default_scheme_is_spelled_as_in_dovecot(admin: Admin, start: str) -> None:
+    """It may have an encoding, and a hash that cannot match without one is rejected."""
+    salted = (hashlib.sha256(b"secret-1salt").digest() + b"salt").hex()
+    rounds = hashlib.pbkdf2_hmac("sha1", b"secret-2", b"salt", 5).hex()
+    options = ("--create", "--default-scheme")
+    result = admin.import_(start + salted, *options, "SSHA256", status=ExitCode.FAILED)
+    assert "its scheme is SSHA256.HEX" in result.stderr
+    for scheme, value, password in (
+        ("ssha256.hex", salted, "secret-1"),
+        ("PBKDF2", f"$1$salt$5${rounds}", "secret-2"),
+        ("PLAIN.B64", "c2VjcmV0LTM=", "secret-3"),
+        ("CLEARTEXT", "secret-4", "secret-4"),
+    ):
+        admin.import_(start + value, *options, scheme)
+        assert admin.can_log_in("ann@example.org", password), scheme
+    result = admin.import_(start + salted, *options, "SSHA256.B32", status=ExitCode.USAGE)
+    assert "must be HEX, B64 or BASE64" in result.stderr
 
 
 @pytest.mark.parametrize("start", ["Email,Password\nann@example.org,", "ann@example.org:"])
