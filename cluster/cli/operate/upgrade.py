@@ -58,9 +58,13 @@ async def status(session: CommandSession) -> None:
         for each in cluster.nodes
     ]
     session.print_table(("NODE", "VERSION", "MAX LEVEL", "REACHABLE"), rows)
-    if feature_levels.CLOSED_LEVEL < enabled <= feature_levels.LEVEL:
+    _warn_if_open(session, enabled)
+
+
+def _warn_if_open(session: CommandSession, level: int) -> None:
+    if feature_levels.CLOSED_LEVEL < level <= feature_levels.LEVEL:
         session.warn(
-            f"feature level {enabled} is still in development, so this cluster is fit only for "
+            f"feature level {level} is still in development, so this cluster is fit only for "
             "tests: its nodes may diverge when they run different commits"
         )
 
@@ -87,6 +91,7 @@ async def finalize(
                 f"Enable feature level {after}? Nodes can then not be downgraded to a version "
                 "that lacks it."
             )
+            _warn_if_open(session, after)
             session.confirm(question, yes=yes)
             after = await session.operator.finalize(after)
     except errors.UnimplementedError:
