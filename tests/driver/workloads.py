@@ -13,15 +13,19 @@ from tests.driver.faults import CLUSTER_FAULTS, GATEWAY_FAULTS, RELAY_FAULTS
 
 
 def _parse_count(text: str) -> int:
-    if int(text) < 1:
-        raise ArgumentTypeError("the value must be at least 1")
+    if not text.isdecimal() or int(text) < 1:
+        raise ArgumentTypeError("the value must be a whole number, and at least 1")
     return int(text)
 
 
 def _parse_amount(text: str) -> float:
-    if not 0 <= float(text) < math.inf:
+    try:
+        amount = float(text)
+    except ValueError:
+        raise ArgumentTypeError("the value must be a number without a unit") from None
+    if not 0 <= amount < math.inf:
         raise ArgumentTypeError("the value must be finite and not negative")
-    return float(text)
+    return amount
 
 
 @dataclass(frozen=True)
