@@ -149,8 +149,8 @@ class MessageWriter:
                 new.append(NewMessage(raw, tuple(original.keywords), time, deleted))
                 continue
             if isinstance(raw, DamagedMessageError):
-                if (text := f"{self._target.account_id}, {raw}") not in self._result.damaged:
-                    self._result.damaged.append(text)
+                if str(raw) not in self._result.damaged:
+                    self._result.damaged.append(str(raw))
             elif raw is not None:
                 raise raw
             self._index.remove_original(original.id)

@@ -27,6 +27,7 @@ from mailraft.wire import bodies, tokens
 
 # The number of affected accounts to list by name; the rest are only counted.
 LISTED_ACCOUNTS_MAX = 5
+_ONLY_DELETED_MAIL = "no current message needs them; deleted mail keeps its bodies until its purge"
 _ORDINAL_END = 2**32 - 1
 
 
@@ -117,10 +118,8 @@ def find_unreadable(
             len(affected) > LISTED_ACCOUNTS_MAX
         )
         first = first or "the sha256 or size of a message does not match its body"
-        yield (
-            f"{len(bad)} bodies cannot be restored, the first: {first} (accounts: "
-            f"{names or 'none'})"
-        )
+        owners = f"accounts: {names}" if names else _ONLY_DELETED_MAIL
+        yield f"{len(bad)} bodies cannot be restored, the first: {first} ({owners})"
 
 
 def _iter_unreadable(

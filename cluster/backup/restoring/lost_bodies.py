@@ -113,7 +113,7 @@ class LostBodyRepair:
             self._result.damaged.append(
                 f"{self._result.account_id}, message {tokens.format_message_id(number)}: its body "
                 "is lost, and could not be repaired from this backup; try an earlier one with "
-                "--backup and --keep-new, or restore with --into"
+                "--backup and --keep-new"
             )
 
     async def _call(

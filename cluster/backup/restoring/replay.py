@@ -12,7 +12,7 @@ from __future__ import annotations
 import functools
 import tempfile
 from collections.abc import Callable, Collection, Iterable, Iterator
-from contextlib import AbstractContextManager, ExitStack, contextmanager
+from contextlib import AbstractContextManager, ExitStack, closing, contextmanager
 from dataclasses import dataclass
 from itertools import islice
 from pathlib import Path
@@ -40,7 +40,7 @@ from mailraft.cluster.backup.restoring.shard_state import ShardState
 from mailraft.cluster.backup.restoring.shortfall import PARTIAL_HINT, RestoreGoal
 from mailraft.cluster.backup.time_format import format_time
 from mailraft.cluster.backup.wrong_dates import WRONG_CLOCK
-from mailraft.cluster.errors import ClusterError
+from mailraft.cluster.errors import ClusterError, FileError
 from mailraft.internal.v1 import command_pb2
 from mailraft.node.common.interfaces import (
     AppendEntries,
@@ -393,22 +393,32 @@ def load_shard(
     shard = base.shard(group)
     assert shard is not None, "the caller checked that the backup has this shard"
     slots = base.collect_slots(shard.group)
-    with tempfile.TemporaryDirectory(prefix="mailraft-restore-", dir=scratch_directory) as name:
-        engine = NodeStore.open(Path(name), cluster_id=base.cluster_id, node=_NODE)
+    with _open_temporary_engine(base.cluster_id, scratch_directory) as engine:
+        if on_demand:
+            row = encode_row(keys.SHARD_RECORD, encode_applied(_get_applied(shard)))
+            _install(engine, shard, [build_pack(0, STATE_FAMILY, 1, row)], on_pack)
+            partial = PartialBase(engine, store, shard, on_progress)
+            restored = RestoredShard(engine, shard.group, partial, slots)
+        else:
+            restored = RestoredShard(engine, shard.group, assigned=slots)
+            packs = iter_packs(store, shard, on_progress, restored.lost_bodies)
+            _install(engine, shard, packs, on_pack)
+        restored.omitted = frozenset(shard.omitted)
+        yield restored
+
+
+@contextmanager
+def _open_temporary_engine(cluster_id: str, directory: Path | None) -> Iterator[NodeStore]:
+    """Yield an empty engine. Raises FileError if its disk fails, which is no fault of a backup."""
+    with tempfile.TemporaryDirectory(prefix="mailraft-restore-", dir=directory) as name:
         try:
-            if on_demand:
-                row = encode_row(keys.SHARD_RECORD, encode_applied(_get_applied(shard)))
-                _install(engine, shard, [build_pack(0, STATE_FAMILY, 1, row)], on_pack)
-                partial = PartialBase(engine, store, shard, on_progress)
-                restored = RestoredShard(engine, shard.group, partial, slots)
-            else:
-                restored = RestoredShard(engine, shard.group, assigned=slots)
-                packs = iter_packs(store, shard, on_progress, restored.lost_bodies)
-                _install(engine, shard, packs, on_pack)
-            restored.omitted = frozenset(shard.omitted)
-            yield restored
-        finally:
-            engine.close()
+            with closing(NodeStore.open(Path(name), cluster_id=cluster_id, node=_NODE)) as engine:
+                yield engine
+        except DiskError as error:
+            raise FileError(
+                f"cannot write the temporary copy of a shard in {Path(name).parent}: {error}",
+                "free space there, or name a directory on a larger disk with --scratch",
+            ) from error
 
 
 def _get_applied(base: ShardBackup) -> AppliedPosition:

@@ -55,7 +55,7 @@ class _Failure(NamedTuple):
 
 _BACKUP_FAILURE = _Failure(
     "BACKUP_DAMAGED",
-    "everything else was restored; to find an intact backup, run: mailraft backup verify",
+    "the other mail is not affected; to find an intact backup, run: mailraft backup verify",
 )
 _COPY_FAILURE = _Failure(
     "RESTORE_INCOMPLETE",

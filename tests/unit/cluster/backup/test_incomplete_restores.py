@@ -157,8 +157,7 @@ async def test_every_restore_names_an_omitted_message(site, tmp_path, kind):
         options = {"into": {"into": "bob"}, "mailbox": {"mailbox": "Projects"}}
         result = await site.restore("alice", dry_run=kind == "dry run", **options.get(kind, {}))
     assert result.appended == (1 if kind == "mailbox" else 2)
-    name = "bob" if kind == "into" else "alice"
-    assert result.damaged == [f"{name}, message M3 in 'Projects/2026' (subject 'gone'): {OMITTED}"]
+    assert result.damaged == [f"alice, message M3 in 'Projects/2026' (subject 'gone'): {OMITTED}"]
 
 
 async def test_a_restore_warns_of_a_recovery_that_only_the_cluster_knows(site):

@@ -30,10 +30,12 @@ from mailraft.cluster.backup.restoring.snapshot_source import list_unreadable
 from mailraft.cluster.backup.schedule import BackupSchedule, ScheduledPrune
 from mailraft.cluster.backup.stores.bucket import BucketStore
 from mailraft.cluster.backup.verify import verify
+from mailraft.cluster.errors import FileError
 from mailraft.internal.v1 import command_pb2
 from mailraft.node.engine import keys
-from mailraft.node.engine.errors import FileDamagedError
+from mailraft.node.engine.errors import FileDamagedError, NoSpaceError
 from mailraft.node.engine.snapshot import encode_row
+from mailraft.node.engine.store import NodeStore
 from mailraft.wire import bodies, errors
 from memory_bucket import MemoryBucket
 
@@ -483,7 +485,19 @@ async def test_verify_finds_the_lost_body_of_an_expunged_message(site: LossySite
     site.shard.execute(command_pb2.Command(time_ms=START_MS, delete_account=delete))
     await site.back_up_without(index)
     [problem] = verify(site.store, CLUSTER).problems
-    assert problem.endswith("(accounts: none)")
+    assert "(no current message needs them; deleted mail" in problem
+
+
+async def test_a_full_scratch_directory_is_not_reported_as_damage(
+    site: LossySite, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The error names the directory and the option."""
+    await site.back_up_without(site.deliver())
+    monkeypatch.setattr(NodeStore, "flush", Mock(side_effect=NoSpaceError("no space left")))
+    with pytest.raises(FileError, match=f"in {tmp_path}: no space left") as raised:
+        verify(site.store, CLUSTER, scratch_directory=tmp_path)
+    assert "--scratch" in raised.value.hint
+    monkeypatch.undo()
 
 
 async def test_the_service_reports_the_backup_of_another_process(site: LossySite) -> None:
