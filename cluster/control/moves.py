@@ -21,10 +21,17 @@ from mailraft.cluster.control.observed import (
     TransferLeaderAction,
 )
 from mailraft.cluster.control.progress import record_cancelling, record_finished, record_progress
+from mailraft.cluster.control.topology.mapfile import META_REPLICATION
 from mailraft.cluster.control.topology.witnesses import FULL_VOTERS_MIN
 from mailraft.common.sizes import format_size
 from mailraft.internal.v1 import control_pb2, meta_pb2
-from mailraft.node.common.interfaces import GroupId, ReplicaId, get_node_number, is_witness
+from mailraft.node.common.interfaces import (
+    META_GROUP,
+    GroupId,
+    ReplicaId,
+    get_node_number,
+    is_witness,
+)
 from mailraft.v1 import cluster_pb2, job_pb2
 
 # Equal to node.consensus.membership.PROMOTION_LAG_ENTRIES: a leader does not promote a learner that
@@ -158,12 +165,21 @@ def _remove(
     if record.new_replica_id and record.new_replica_id not in voters:
         return None
     if old in voters:
+        if not record.new_replica_id and not _has_surplus_voter(observed, leader):
+            return _finish(record, job_pb2.JOB_STATE_CANCELLED, "the shard has no surplus replica")
         return _remove_voter(observed, record, leader, voters, learners)
     if old in learners:
         return build_change(leader, voters, learners - {old})
     if _is_left_over(observed, record, leader):
         return _report_progress(record, 3, "removing the old replica")
     return _finish(record, job_pb2.JOB_STATE_SUCCEEDED, "")
+
+
+def _has_surplus_voter(observed: ClusterObservation, leader: control_pb2.ReplicaReport) -> bool:
+    """Return whether a group can spare a voter. The map that a move was planned from may lag."""
+    is_meta = leader.group == META_GROUP
+    replication = META_REPLICATION if is_meta else observed.settings.replicas_per_shard
+    return len(leader.configuration.voters) > replication
 
 
 def _remove_voter(

@@ -15,6 +15,8 @@ scenarios and mutants:
   replica.
 - A lost full replica is replaced on another node before any promotion, which needs two full
   replicas. Otherwise, each would wait for the other.
+- A replica is removed without a replacement only if the leader reports a surplus voter. The map
+  may still list one that a cancelled move has removed.
 """
 
 from __future__ import annotations

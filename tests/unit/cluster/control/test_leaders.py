@@ -120,6 +120,8 @@ def test_a_move_transfers_leadership_only_to_a_replica_that_has_applied_its_log(
     assert leader is not None
     record = meta_pb2.MetaJobRecord(old_replica_id=leader.replica_id)
     record.job.spec.move.shard = leader.group
+    assert plan_next_step(observed, record).job.activity == "the shard has no surplus replica"
+    record.new_replica_id = leader.configuration.voters[-1]
     transfer = plan_next_step(observed, record)
     assert isinstance(transfer, TransferLeaderAction)
     assert transfer.to >> 32 == 3
