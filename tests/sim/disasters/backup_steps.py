@@ -63,7 +63,7 @@ async def restore(history: DisasterHistory, rng: Random, *, keep_new: bool = Fal
     account = history.choose_account(rng)
     at_ms = _choose_restore_time(history, rng)
     backed_up = await _read_backed_up(history, account, at_ms)
-    if backed_up is None:
+    if backed_up is None or _has_other_dates(backed_up, history.accounts[account]):
         return False
     option = f"{_format_at_option(history, at_ms)}{' --keep-new' if keep_new else ''}"
     history.log(f"restore account {account}{option}")
@@ -78,6 +78,15 @@ async def restore(history: DisasterHistory, rng: Random, *, keep_new: bool = Fal
         kind = _classify(backed_up, before, actual) if keep_new else ViolationKind.WRONG_RESTORE
         raise GuaranteeViolation.from_difference(kind, {account: expected}, {account: actual})
     return True
+
+
+def _has_other_dates(backed_up: AccountModel, live: AccountModel) -> bool:
+    """Return whether two histories have applied different attempts of one delivery.
+
+    A restore takes those for two messages, and the model cannot hold a message twice.
+    """
+    common = backed_up.messages.keys() & live.messages.keys()
+    return any(backed_up.messages[n].received_ms != live.messages[n].received_ms for n in common)
 
 
 def _classify(backed_up: AccountModel, before: AccountModel, actual: AccountModel) -> ViolationKind:

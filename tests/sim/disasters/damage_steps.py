@@ -40,6 +40,9 @@ async def scatter_damage(history: DisasterHistory, rng: Random) -> bool:
         return False
     if rng.random() < 0.5:
         await history.cluster.compact()
+    for node in history.cluster.members():
+        # No protocol can notice damage that follows a verification, whose result lasts for a while.
+        node.repairs.verifier.forget(GROUP)
     episode = DamageEpisode(history, rng)
     with episode.observe():
         await episode.run()
