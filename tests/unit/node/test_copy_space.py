@@ -10,12 +10,12 @@ from prometheus_client import CollectorRegistry
 
 from mailraft.internal.v1 import control_pb2, raft_pb2, snapshot_pb2
 from mailraft.node.admin.replica_sizes import estimate_replica_sizes
-from mailraft.node.common.interfaces import Configuration, replica_id
+from mailraft.node.common.interfaces import Configuration, Entry, EntryKind, replica_id
 from mailraft.node.common.metrics import NodeMetrics
 from mailraft.node.common.throttle import BackgroundBudget
 from mailraft.node.consensus.compaction import CompactionLimits
 from mailraft.node.consensus.host import RaftHost
-from mailraft.node.consensus.messages import FrameReceived
+from mailraft.node.consensus.messages import FrameReceived, entry_to_wire
 from mailraft.node.consensus.settings import RaftSettings
 from mailraft.node.engine import keys
 from mailraft.node.engine.backend import DiskUsage
@@ -25,6 +25,7 @@ from mailraft.node.peers import snapshot_receiver, snapshot_sender
 from mailraft.node.peers.snapshot_receiver import SnapshotReceiver
 from mailraft.node.recovery.copy_import import import_copy
 from mailraft.node.repair import copy_reader
+from mailraft.node.runtime import copy_space
 from mailraft.node.runtime.copy_space import CopySpaceError
 from mailraft.node.runtime.dropped_replicas import reclaim_once
 from mailraft.node.runtime.loop import Runtime, now_s
@@ -125,15 +126,38 @@ async def test_a_fork_waits_until_all_of_it_fits(runtime):
 
 
 async def test_a_recovery_import_that_does_not_fit_is_deleted(runtime):
-    """Its generation is marked, so that the disk space is reclaimed."""
+    """Its generation is durable before the first row, and is marked so that it is reclaimed."""
 
     async def read_frames():
+        assert runtime.store.durable_sequence == runtime.store.sequence
         yield copy_reader.PACK, bytes(2 * MIB)
 
     set_free_space(runtime.store, 126)
     with pytest.raises(CopySpaceError):
         await import_copy(runtime, VOTING, read_frames(), (1, 1))
     assert runtime.store.list_dropped()
+    assert not runtime.copy_space.list_copies()
+
+
+async def test_a_recovery_import_needs_space_for_the_entries_in_memory(runtime, monkeypatch):
+    """They reach the disk together at the end. A flush makes space before the import fails."""
+    monkeypatch.setattr(copy_space, "DELETION_POLL_S", 0)
+    offer = snapshot_pb2.SnapshotOffer(digest=bytes(2 * MIB)).SerializeToString()
+    entry = entry_to_wire(Entry(2, 1, EntryKind.COMMAND, bytes(2 * MIB))).SerializeToString()
+    received_mib = []
+
+    async def read_frames():
+        yield copy_reader.APPLIED, offer
+        for number in range(3):
+            received_mib.append(runtime.copy_space.get_progress(VOTING).received_bytes // MIB)
+            if number == 1:
+                runtime.store.write_local_record(b"unflushed", bytes(2 * MIB))
+            yield copy_reader.ENTRY, entry
+
+    set_free_space(runtime.store, 130)  # Copies stop at 125 MiB.
+    with pytest.raises(CopySpaceError):
+        await import_copy(runtime, VOTING, read_frames(), (1, 2))
+    assert received_mib == [2, 4, 6]
 
 
 async def test_a_removed_replica_is_reclaimed_only_if_the_flush_fits(runtime, monkeypatch):
