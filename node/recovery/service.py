@@ -454,4 +454,6 @@ def _check_successor(replica: ReplicaId) -> None:
 
 
 def _is_done(request: recovery_service_pb2.ForceRequest, configuration: Configuration) -> bool:
+    if not forcing.has_successor(request.replica_id):
+        return False
     return configuration.voters == (forcing.successor_id(request.replica_id),)

@@ -338,7 +338,7 @@ async def test_only_the_surveyed_replica_is_forced(site, log):
     assert not (await site.survey()).kept
 
 
-@pytest.mark.parametrize("obstacle", ["has a leader", "is stopped"])
+@pytest.mark.parametrize("obstacle", ["has a leader", "is stopped", "too many forced recoveries"])
 async def test_a_replica_that_cannot_continue_is_not_forced(site, log, obstacle):
     """A leader or an exhausted replica id also prevents the recovery from a copy."""
     replica = EXHAUSTED if "too many" in obstacle else VOTERS[0]
