@@ -11,10 +11,11 @@ from types import SimpleNamespace
 from unittest.mock import AsyncMock
 
 import pytest
+from tests.unit.node import repair_model as model
 
 from engine_machines import GROUP, INITIAL_CONFIGURATION, REPLICA
 from mailraft.internal.v1 import record_pb2, repair_pb2
-from mailraft.node.common.interfaces import AppendEntries, Entry, EntryKind
+from mailraft.node.common.interfaces import AppendEntries, Entry, EntryKind, Put
 from mailraft.node.common.throttle import BackgroundBudget, Throttle
 from mailraft.node.consensus.forcing import FORCED_VERSION
 from mailraft.node.engine import keys
@@ -107,6 +108,29 @@ def test_a_first_part_from_another_entry_must_complete_its_blob(applied, version
     for stored in (BODY, OTHER_BODY):
         copy = build_copy(stored, applied=applied, version=version)
         assert body_match.matches_applied(copy, record, 1, lambda *_: BODY) is (stored == BODY)
+
+
+def test_a_body_is_needed_only_by_a_record_the_log_or_an_upload() -> None:
+    """A cold body is not needed, even if it is scheduled for deletion."""
+    store = model.MailStore()
+    store.change(Put(keys.free_body(2, *model.COLD), b""))
+    candidates = [*model.POSITIONS, (2, 1), (9, 2), (11, 0)]
+    unneeded = [each for each in candidates if not body_match.is_needed(store, GROUP, each)]
+    assert unneeded == [model.COLD, (2, 1), (9, 2), (11, 0)]
+
+
+def test_only_a_first_part_has_later_parts() -> None:
+    """The repair of one of them makes a rejected copy of the first part worth another check."""
+    view = model.MailStore().view(GROUP)
+    later = [body_match.read_later_parts(view, each) for each in (*model.PARTS, model.UPLOAD)]
+    assert later == [(model.LAST_PART,), (), ()]
+
+
+def test_a_copy_of_another_length_is_rejected() -> None:
+    """The record also fixes the encoding, because packs and quotas depend on the stored size."""
+    record = record_pb2.BlobRecord(sha256=hashlib.sha256(MESSAGE).digest(), **SIZES)
+    record.stored_bytes += 1
+    assert not body_match.matches_applied(build_copy(BODY), record, 1, lambda *_: BODY)
 
 
 @pytest.mark.parametrize(

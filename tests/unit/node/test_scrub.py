@@ -7,12 +7,14 @@ import contextlib
 import errno
 import itertools
 import os
+import time
 from collections.abc import AsyncIterator
 from pathlib import Path
 from random import Random
 from types import SimpleNamespace
 
 import pytest
+from tests.unit.node.repair_model import ManualTime
 
 from engine_machines import GROUP, INITIAL_CONFIGURATION, OTHER, REPLICA, append, command
 from mailraft.node.common import failpoints
@@ -28,17 +30,19 @@ from mailraft.node.common.interfaces import (
 )
 from mailraft.node.common.throttle import BackgroundBudget
 from mailraft.node.engine import keys
-from mailraft.node.engine.errors import FileDamagedError, ReadFailedError
+from mailraft.node.engine.errors import FileDamagedError, ReadFailedError, StoreClosedError
 from mailraft.node.engine.files import scrub_files
+from mailraft.node.engine.files.repair_counts import RepairCounts, RepairKind
 from mailraft.node.engine.options import StoreOptions
 from mailraft.node.engine.rocks import RocksBackend
-from mailraft.node.engine.store import NodeStore
+from mailraft.node.engine.store import WATERMARK_FILE, NodeStore
 from mailraft.node.repair import replica_check
 from mailraft.node.repair import scrub as scrubbing
 from mailraft.node.repair.rebuild import SCRUB_FILE
 from mailraft.node.repair.scrub import SavedCopy, Scrub
 from mailraft.node.repair.scrub_progress import POSITION_FILE, ScrubPosition, load
 from mailraft.wire import bodies
+from waiting import spy_on, wait_until
 
 ENTRIES = 40
 
@@ -49,12 +53,17 @@ class ScrubFixture:
     def __init__(self, directory: Path) -> None:
         self.directory = directory
         self.files: list[str] = []
+        self.file_errors: list[type[FileDamagedError]] = []
         self.replicas: dict[GroupId, str] = {}
         self.bodies: set[tuple[GroupId, tuple[int, int]]] = set()
         self.stopped: list[GroupId] = []
         self.copies_written = 0
         self.gives_up = True
         self.passes_when_settled: list[int] = []
+        self.intact_passes = 0
+        self.missing_files = 0
+        self.lost_packs: dict[GroupId, int] = {}
+        self.known_bodies: set[tuple[int, int]] = set()
         self.store = NodeStore.open(directory, cluster_id="c1", node=1)
         self.store.on_damage(self.on_file_damage)
         if not self.store.groups():
@@ -74,6 +83,7 @@ class ScrubFixture:
             findings=self,
             stopped=lambda: self.stopped,
             copies={self.directory / "copy": SavedCopy(self._is_copy_intact, self._written)},
+            check_packs=self._check_packs,
         )
 
     def _fill(self, group: GroupId) -> None:
@@ -87,19 +97,20 @@ class ScrubFixture:
 
     def on_file_damage(self, error: FileDamagedError) -> None:
         self.files.append(str(error))
+        self.file_errors.append(type(error))
 
     def on_body_damage(self, group: GroupId, position: tuple[int, int]) -> bool:
         self.bodies.add((group, position))
-        return True
+        return position not in self.known_bodies
 
     async def on_damaged(self, group: GroupId, reason: str) -> None:
         self.replicas[group] = reason
 
     def on_intact(self, _start_s: float) -> None:
-        """Do nothing, because the tests look at the findings."""
+        self.intact_passes += 1
 
     async def restore_missing_files(self) -> int:
-        return 0
+        return self.missing_files
 
     async def on_files_checked(self) -> None:
         """Do nothing, because nothing is repaired."""
@@ -109,6 +120,9 @@ class ScrubFixture:
 
     def is_condemned(self, _group: GroupId) -> bool:
         return self.gives_up
+
+    async def _check_packs(self, group: GroupId) -> int:
+        return self.lost_packs.get(group, 0)
 
     def _is_copy_intact(self) -> bool:
         path = self.directory / "copy"
@@ -163,6 +177,24 @@ async def test_an_intact_store_is_read_completely(fixture: ScrubFixture) -> None
     assert state.completed_bytes > 2 * rows
     assert state.errors == 0
     assert fixture.passes_when_settled == [0], "a pass counts only after its repairs"
+    assert (fixture.intact_passes, fixture.scrub.running) == (1, False)
+    assert fixture.make_scrub().state == state
+    first_bytes = state.completed_bytes
+    await fixture.scrub.run_pass()
+    assert state.read_bytes == state.completed_bytes < 1.5 * first_bytes
+    assert state.passes == 2
+
+
+async def test_missing_files_and_lost_packs_count_as_errors(fixture: ScrubFixture) -> None:
+    """Only a pass without new errors ends the alarm."""
+    fixture.missing_files = 1
+    fixture.lost_packs = {GROUP: 2, OTHER: 4}
+    await fixture.scrub.run_pass()
+    assert (fixture.scrub.state.errors, fixture.intact_passes) == (7, 0)
+    fixture.missing_files = 0
+    fixture.lost_packs = {}
+    await fixture.scrub.run_pass()
+    assert (fixture.scrub.state.errors, fixture.intact_passes) == (7, 1)
 
 
 @pytest.mark.parametrize(
@@ -260,8 +292,10 @@ async def test_file_hashes_survive_a_restart(fixture: ScrubFixture) -> None:
     """After a restart, a file is compared with the hash that was recorded before it."""
     await fixture.scrub.run_pass()
     name = fixture.flip("db/*.blob")
-    await fixture.make_scrub().run_pass()
+    scrub = fixture.make_scrub()
+    await scrub.run_pass()
     assert name in fixture.files[0]
+    assert name not in scrub.state.files, "the repair may change the file"
 
 
 @pytest.mark.parametrize("is_in_log", [True, False])
@@ -273,9 +307,11 @@ async def test_each_damaged_body_is_reported(fixture: ScrubFixture, is_in_log: b
         encoded = fixture.store.body(GROUP, index, 0)
         damaged = encoded[:-1] + bytes((encoded[-1] ^ 1,))
         fixture.overwrite(keys.BODY, keys.body(GROUP, 1, index, 0), damaged)
+    fixture.known_bodies = {(30, 0)}
     await fixture.scrub.run_pass()
     assert fixture.bodies == {(GROUP, (5, 0)), (GROUP, (6, 0)), (GROUP, (30, 0))}
-    assert (fixture.files, fixture.replicas, fixture.scrub.state.errors) == ([], {}, 3)
+    assert (fixture.files, fixture.replicas) == ([], {})
+    assert fixture.scrub.state.errors == 2, "a body that is known to be damaged is no new error"
 
 
 async def test_a_missing_body_is_reported_unless_it_is_cold(fixture: ScrubFixture) -> None:
@@ -334,8 +370,45 @@ async def test_a_pass_does_not_end_while_rows_are_unreadable(fixture: ScrubFixtu
     assert not fixture.replicas
 
 
+@pytest.mark.parametrize(
+    ("has_progress", "gives_up", "attempts", "errors"),
+    [(False, False, 4, 1), (False, True, 1, 1), (True, False, 6, 6)],
+)
+async def test_a_check_is_repeated_until_it_fails_too_often_at_one_row(
+    fixture, monkeypatch, has_progress, gives_up, attempts, errors
+):
+    """Each failure is followed by a repair, but only one at another row is another error."""
+    numbers = iter(range(6))
+
+    async def fail_six_times(_store, _group, position, *_):
+        yield 0, 0
+        if (number := next(numbers, None)) is not None:
+            position.key = str(number) if has_progress else ""
+            raise FileDamagedError("a block has a wrong checksum")
+
+    monkeypatch.setattr(scrubbing, "check_rows", fail_six_times)
+    fixture.gives_up = gives_up
+    is_raised = attempts == scrubbing.ATTEMPTS_MAX
+    with pytest.raises(FileDamagedError) if is_raised else contextlib.nullcontext():
+        await fixture.scrub.check_replica(GROUP)
+    assert (len(fixture.passes_when_settled), fixture.scrub.state.errors) == (attempts, errors)
+
+
+async def test_a_quarantined_or_removed_replica_is_skipped(fixture: ScrubFixture) -> None:
+    """Its damage would be counted again in every pass."""
+    fixture.overwrite(keys.BODY, keys.body(GROUP, 1, 5, 0), b"damaged")
+    fixture.store.quarantine(GROUP)
+    fixture.store.remove_group(OTHER)
+    for group in (GROUP, OTHER):
+        await fixture.scrub.check_replica(group)
+    assert (fixture.bodies, fixture.scrub.state.errors) == (set(), 0)
+
+
 @pytest.mark.parametrize("is_running", [False, True])
-async def test_a_requested_pass_checks_everything(fixture: ScrubFixture, is_running: bool) -> None:
+@pytest.mark.parametrize("stage", ["on_files_checked", "settle"])
+async def test_a_requested_pass_checks_everything(
+    fixture: ScrubFixture, is_running: bool, stage: str
+) -> None:
     """A request does not continue a pass that has read a file before it was damaged."""
     scrub = fixture.scrub
     reached, released = asyncio.Event(), asyncio.Event()
@@ -344,9 +417,10 @@ async def test_a_requested_pass_checks_everything(fixture: ScrubFixture, is_runn
         reached.set()
         await released.wait()
 
-    fixture.on_files_checked = pause
+    setattr(fixture, stage, pause)
     first = asyncio.create_task(scrub.run_pass())
-    await reached.wait()
+    await wait_until(reached.is_set)
+    assert scrub.running
     if not is_running:
         await scrub._save(now=True)
         first.cancel()
@@ -354,12 +428,32 @@ async def test_a_requested_pass_checks_everything(fixture: ScrubFixture, is_runn
         scrub = fixture.make_scrub()
     name = fixture.flip("db/MANIFEST-*")
     scrub.begin()
+    assert scrub.declare_task().wakeup.is_set()
     released.set()
     await asyncio.wait([first])
+    assert first.cancelled() or first.exception() is None
     assert scrub.state.passes == 0
-    await scrub._run_round()
-    assert scrub.state.passes == 1
+    for _ in range(2):
+        await scrub._run_round()
+        assert scrub.state.passes == 1
     assert name in fixture.files[0]
+
+
+@pytest.mark.parametrize("is_requested", [False, True])
+async def test_only_a_requested_pass_resumes_without_automatic_passes(fixture, is_requested):
+    """A pass that was interrupted proves nothing about the damage that was found meanwhile."""
+
+    async def close_store():
+        raise StoreClosedError("the node is shutting down")
+
+    scrub = fixture.make_scrub(0)
+    fixture.on_files_checked = close_store
+    if is_requested:
+        scrub.begin()
+    await scrub.run_pass()
+    del fixture.on_files_checked
+    await scrub._run_round()
+    assert (scrub.state.passes, fixture.intact_passes) == (is_requested, 0)
 
 
 async def test_a_damaged_entry_affects_only_its_replica(fixture: ScrubFixture) -> None:
@@ -369,7 +463,7 @@ async def test_a_damaged_entry_affects_only_its_replica(fixture: ScrubFixture) -
     assert record is not None
     fixture.overwrite(keys.LOG, key, record.replace(b"payload", b"paylobd"))
     await fixture.scrub.run_pass()
-    assert list(fixture.replicas) == [OTHER]
+    assert (list(fixture.replicas), fixture.scrub.state.errors) == ([OTHER], 1)
 
 
 async def test_a_stopped_replica_is_checked_immediately(fixture: ScrubFixture) -> None:
@@ -383,6 +477,10 @@ async def test_a_stopped_replica_is_checked_immediately(fixture: ScrubFixture) -
     assert "log entry 9" in fixture.replicas.pop(GROUP)
     await fixture.scrub._run_round()
     assert not fixture.replicas
+    for stopped in ([], [GROUP]):
+        fixture.stopped = stopped
+        await fixture.scrub._run_round()
+    assert list(fixture.replicas) == [GROUP], "a replica that stops again is checked again"
     assert fixture.scrub.state.passes == 0
 
 
@@ -429,6 +527,48 @@ async def test_an_interrupted_pass_resumes(
     assert checked == [GROUP, OTHER, OTHER]
     assert again.state.completed_ms
     assert not again._is_due()
+    assert fixture.intact_passes == 0
+
+
+@pytest.mark.parametrize(
+    ("elapsed_ms", "is_due"), [(-1, True), (0, False), (86_399_999, False), (86_400_000, True)]
+)
+async def test_a_pass_is_due_a_day_after_the_last_one(fixture, monkeypatch, elapsed_ms, is_due):
+    """A clock that was set back must not postpone it."""
+    fixture.scrub.state.begun_ms = 5_000
+    monkeypatch.setattr(scrubbing, "_wall_ms", lambda: 5_000 + elapsed_ms)
+    assert fixture.scrub._is_due() is is_due
+
+
+async def test_the_progress_is_saved_at_intervals_and_after_damage(fixture, monkeypatch):
+    """The check of a single replica is no progress of a pass, so it saves nothing."""
+    clock = ManualTime(monkeypatch, scrubbing)
+    clock.time_ns = time.time_ns
+    (fixture.directory / "copy").write_text("not a map")
+    saved = []
+    monkeypatch.setattr(scrubbing, "save", lambda _, e, __: saved.append((e.errors, e.group)))
+    scrub = fixture.make_scrub()
+    clock.now_s += scrubbing.SAVE_EVERY_S
+    await scrub.check_replica(GROUP)
+    assert not saved
+    await scrub.run_pass()
+    assert saved == [(0, -1), (1, -1), (1, -1)]
+
+
+async def test_the_block_cache_is_emptied_only_for_new_tables(fixture: ScrubFixture) -> None:
+    """The others have hashes, and clients would suffer from an empty cache every day."""
+    with spy_on(NodeStore, "evict_cached_blocks") as evict:
+        await fixture.scrub.run_pass()
+        (fixture.directory / "db" / "OPTIONS-999999").write_text("a new file")
+        await fixture.scrub.run_pass()
+    assert evict.call_count == 1
+
+
+async def test_the_hash_of_a_deleted_file_is_forgotten(fixture: ScrubFixture) -> None:
+    """The progress file would otherwise grow with every compaction."""
+    fixture.scrub.state.files["999999.sst"] = scrub_files.FileFingerprint(1, 2, "digest")
+    await fixture.scrub.run_pass()
+    assert "999999.sst" not in fixture.scrub.state.files
 
 
 async def test_a_pass_ends_although_the_node_keeps_restarting(
@@ -484,19 +624,30 @@ def test_a_large_pass_is_spread_over_its_period(error: float) -> None:
 
 
 @pytest.mark.parametrize(
-    ("setting", "stored_bytes", "mib_per_s"),
-    [(None, 1, 8), (None, 1 << 40, 36), (9 << 20, 1 << 40, 9)],
+    ("read_gib", "elapsed_hours", "mib_per_s"), [(0, 0, 51), (900, 10, 76), (3_600, 30, 51)]
+)
+def test_the_rate_spreads_the_rest_over_the_remaining_time(read_gib, elapsed_hours, mib_per_s):
+    """A late pass that has reached its estimated size assumes a twentieth more in an hour."""
+    rate = scrubbing.choose_rate(3_600 << 30, read_gib << 30, elapsed_hours * 3600)
+    assert rate >> 20 == mib_per_s
+
+
+@pytest.mark.parametrize(
+    ("setting", "stored_bytes", "completed_bytes", "mib_per_s"),
+    [(None, 1, 0, 8), (None, 1 << 40, 0, 36), (None, 1, 1 << 40, 14), (9 << 20, 1 << 40, 0, 9)],
 )
 async def test_the_rate_follows_the_store_unless_it_is_set(
     fixture: ScrubFixture,
     monkeypatch: pytest.MonkeyPatch,
     setting: int | None,
     stored_bytes: int,
+    completed_bytes: int,
     mib_per_s: int,
 ) -> None:
     """A large store is read faster, but never faster than the operator has allowed."""
     monkeypatch.setattr(fixture.store, "approximate_bytes", lambda: stored_bytes)
     scrub = fixture.make_scrub(setting)
+    scrub.state.completed_bytes = completed_bytes
     await scrub.run_pass()
     assert scrub._throttle._bytes_per_s >> 20 == mib_per_s
 
@@ -530,6 +681,48 @@ async def test_a_damaged_file_that_is_also_in_memory_is_rewritten(fixture: Scrub
     assert fixture.copies_written == 1
     assert not fixture.files
     assert fixture.scrub.state.errors == 1
+    assert RepairCounts(fixture.directory).read()[RepairKind.OTHER_FILE] == 1
+
+
+async def test_a_missing_copy_is_rewritten(fixture: ScrubFixture) -> None:
+    """Unlike a file of the database, it is never deleted on purpose."""
+    fixture._is_copy_intact = lambda: False
+    await fixture.make_scrub().run_pass()
+    assert fixture.copies_written == 1
+
+
+async def test_a_damaged_watermark_is_rewritten(fixture: ScrubFixture) -> None:
+    """The store knows its contents, so nothing else needs a repair."""
+    (fixture.directory / WATERMARK_FILE).write_bytes(b"damaged")
+    with spy_on(NodeStore, "rewrite_watermark") as rewrite:
+        await fixture.scrub.run_pass()
+    assert (rewrite.call_count, fixture.files, fixture.scrub.state.errors) == (1, [], 1)
+
+
+@pytest.mark.parametrize("is_deleted", [True, False])
+async def test_a_file_that_is_deleted_after_its_check_is_not_damage(
+    fixture, monkeypatch, is_deleted
+):
+    """A compaction has replaced it. One that remains is checked again by a resumed pass."""
+    path = fixture.directory / "db" / "ZZ.blob"
+    path.touch()
+    check_file = fixture.scrub._check_file
+
+    async def find_problem(each):
+        check = await check_file(each)
+        check.problem = "it is damaged"
+        if is_deleted:
+            path.unlink(missing_ok=True)
+        return check
+
+    monkeypatch.setattr(scrubbing, "list_files", lambda _: [path])
+    monkeypatch.setattr(fixture.scrub, "_check_file", find_problem)
+    fixture.scrub._copies = {}
+    await fixture.scrub._check_files()
+    assert fixture.file_errors == ([] if is_deleted else [FileDamagedError])
+    assert len(fixture.passes_when_settled) == len(fixture.file_errors)
+    assert fixture.scrub._position.file == ""
+    assert not any(RepairCounts(fixture.directory).read().values())
 
 
 async def test_a_new_copy_with_a_reused_inode_is_not_damage(fixture: ScrubFixture) -> None:
@@ -612,15 +805,17 @@ async def test_an_error_of_the_disk_is_reported(fixture, monkeypatch):
     fail_to_open_tables(monkeypatch, errno.EIO)
     await fixture.scrub.run_pass()
     assert ".sst: cannot be read" in fixture.files[0]
+    assert set(fixture.file_errors) == {ReadFailedError}
 
 
 @pytest.mark.parametrize("pattern", ["db/IDENTITY", "db/OPTIONS-*"])
 async def test_harmless_damage_is_reported_once(fixture, pattern):
     """The alarm ends only after a pass without errors."""
     await fixture.scrub.run_pass()
-    fixture.flip(pattern)
+    name = fixture.flip(pattern)
     for _ in range(3):
         await fixture.scrub.run_pass()
+    assert not (fixture.directory / "db" / name).exists()
     assert (fixture.files, fixture.scrub.state.errors) == ([], 1)
 
 
