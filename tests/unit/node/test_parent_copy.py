@@ -184,8 +184,11 @@ async def test_a_child_that_has_a_leader_is_not_replaced(parent):
 
 async def test_a_parent_is_copied_for_one_child_at_a_time(parent):
     """Neither a second recovery nor the task that removes the forks of splits ends the copy."""
+    sequences = [0]
 
     async def interfere():
+        assert parent.store.durable_sequence >= sequences[-1], "the previous step is not flushed"
+        sequences.append(parent.store.sequence)
         with pytest.raises(errors.JobConflictError, match="shard 1 is already being copied"):
             await parent.force(group=VOTER, copy="parent")
         await parent.node.splitter.run_round()
