@@ -16,12 +16,13 @@ from mailraft.node.engine.backend import DiskUsage
 from mailraft.node.mailstore import rules
 from mailraft.node.mailstore.queries import queries
 from mailraft.node.peers import digests
-from mailraft.node.runtime import erasure_schedule
+from mailraft.node.runtime import erasure_schedule, full_disk_purge
 from mailraft.v1 import mailbox_pb2
 from mailraft.wire import feature_levels
 from mailraft.wire.slots import SLOTS
 from splitting import MIDDLE, ManualSplit, choose_names
 from three_nodes import wait_until
+from waiting import spy_on
 
 HOUR_MS = 60 * MINUTE_MS
 
@@ -275,6 +276,47 @@ async def test_an_early_purge_respects_the_windows_of_all_mailboxes(cluster):
     cluster.advance_clock(2 * MINUTE_MS)
     await purge(cluster)
     assert count_recoverable(cluster) == 1
+
+
+@pytest.mark.parametrize("interruption", [None, "setting", "error"])
+async def test_an_early_purge_reads_all_pages_of_all_accounts(cluster, monkeypatch, interruption):
+    """It uses each account's own window, and stops as soon as the operator turns it off."""
+    monkeypatch.setattr(full_disk_purge, "STEP_MESSAGES", 2)
+    for account in ("alice", "bob", "carol"):
+        await cluster.mail.expunge_messages(account, await cluster.add_mail(3, account=account))
+    for account in ("alice", "carol"):
+        await cluster.mail.update_account(account, undelete_window_ms=MINUTE_MS)
+    fill_disk(cluster)
+    cluster.policy.purge_when_full = True
+    cluster.advance_clock(2 * MINUTE_MS)
+    run_command = full_disk_purge.FullDiskPurger._run_command
+    pages = []
+
+    async def run_and_interrupt(purger, replica, command):
+        pages.append(list(command.purge_expunged.messages))
+        count = await run_command(purger, replica, command)
+        if interruption == "error":
+            raise errors.NoLeaderError("the leader has changed")
+        cluster.policy.purge_when_full = interruption is None
+        return count
+
+    monkeypatch.setattr(full_disk_purge.FullDiskPurger, "_run_command", run_and_interrupt)
+    await purge(cluster)
+    assert pages == ([[1, 2]] if interruption else [[1, 2], [3]] * 2)
+    assert count_recoverable(cluster) == (7 if interruption else 3)
+
+
+async def test_one_round_collects_all_bodies_on_a_full_disk(cluster, monkeypatch):
+    """The round repeats the command while bodies remain, and proposes none without them."""
+    await cluster.add_mail(3)
+    await cluster.mail.delete_account("alice", force=True)
+    monkeypatch.setattr(rules, "MESSAGES_PER_COMMAND_MAX", 2)
+    fill_disk(cluster)
+    cluster.advance_clock(2 * MINUTE_MS)
+    with spy_on(full_disk_purge.FullDiskPurger, "_run_command") as run_command:
+        await purge(cluster)
+    assert run_command.call_count == 2
+    assert not cluster.list_local_bodies()
 
 
 async def test_a_child_keeps_its_log_for_a_stopped_backup_service(cluster):

@@ -8,6 +8,7 @@ from collections.abc import Callable
 from dataclasses import replace
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from prometheus_client import CollectorRegistry
@@ -15,7 +16,7 @@ from prometheus_client import CollectorRegistry
 import mailbox_driver as d
 from apply_driver import ApplyDriver
 from cold_audit import audit_cold_storage
-from mailraft.internal.v1 import cold_pb2, command_pb2
+from mailraft.internal.v1 import cold_pb2, command_pb2, split_pb2
 from mailraft.node.cold import collector, objects
 from mailraft.node.cold.access import OpenBucket
 from mailraft.node.cold.claims import ClaimKeeper
@@ -221,6 +222,24 @@ async def test_a_failed_deletion_keeps_the_record_and_is_repeated(
     assert not shard.collector.problem
 
 
+@pytest.mark.parametrize("remedy", ["next pass", "another leader"])
+async def test_a_problem_ends_when_the_pack_is_deleted(shard: FakeSession, remedy: str) -> None:
+    """The report depends neither on younger dead packs nor on who has deleted the pack."""
+    shard.move(0)
+    shard.move(0)
+    shard.before_request = Mock(side_effect=BucketUnavailableError("timed out"))
+    with pytest.raises(BucketUnavailableError):
+        await shard.collect_after(DAY_MS)
+    shard.before_request = shard.requests.append
+    if remedy == "next pass":
+        shard.move(0)
+        await shard.collect_after(collector.PASS_INTERVAL_MS)
+    else:
+        await PackCollector().step(shard)
+        await shard.collect_after(0)
+    assert not shard.collector.problem
+
+
 async def test_a_late_upload_is_swept(shard: FakeSession) -> None:
     """A deposed leader can neither use its abandoned pack nor leave it in the bucket."""
     pack_id, name = shard.register()
@@ -289,11 +308,72 @@ async def test_packs_are_selected_for_repacking(shard: FakeSession) -> None:
     assert shard.take_candidates() == {mostly_dead, mostly_live, intact}
 
 
+@pytest.mark.parametrize(
+    ("fields", "is_split", "due_ms"),
+    [
+        ({"live_bytes": 51, "garbage_ms": 1_000}, False, 1_000 + 3_000),
+        ({"live_bytes": 50, "garbage_ms": 1_000}, False, 1_000 + 100),
+        ({"live_bytes": 100}, True, 2_000 + 100),
+        ({"live_bytes": 100}, False, None),
+        ({"live_bytes": 100, "encryption_header": b"unknown"}, False, None),
+        ({"state": cold_pb2.PACK_STATE_DEAD, "garbage_ms": 1_000}, True, None),
+    ],
+    ids=["garbage", "half garbage", "inherited", "intact", "unreadable", "dead"],
+)
+def test_a_repack_is_due_after_its_exact_delay(
+    shard: FakeSession, monkeypatch: pytest.MonkeyPatch, fields: dict, is_split: bool, due_ms: int
+) -> None:
+    """The delay bounds how long deleted mail, or that of another shard, stays in a pack."""
+    shard.move(0)
+    [(_, pack)] = rows.scan_packs(shard.view)
+    pack.MergeFrom(cold_pb2.PackRecord(content_bytes=100, **fields))
+    monkeypatch.setattr(names, "is_inherited", lambda _, slots: slots == range(4, 8))
+    split = split_pb2.SplitRecord(first_slot=4, last_slot=7 if is_split else 8, split_time_ms=2_000)
+    settings = replace(shard.settings, repack_after_ms=3_000)
+
+    def is_due(now_ms: int) -> bool:
+        return collector.needs_repack(pack, settings, KEYS.current.id, now_ms, split)
+
+    if due_ms is None:
+        assert not is_due(DAY_MS)
+    else:
+        assert (is_due(due_ms - 1), is_due(due_ms)) == (False, True)
+
+
+async def test_passes_and_their_candidates_are_limited(
+    shard: FakeSession, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A pass reads every pack of the shard, so the next one begins only after its interval."""
+    monkeypatch.setattr(collector, "CANDIDATES_MAX", 2)
+    for number in range(3):
+        shard.move(number)
+    shard.keys = KeyRing((*KEYS.keys, EncryptionKey.generate()))
+    for wait_ms, count in ((0, 2), (0, 0), (collector.PASS_INTERVAL_MS - 1, 0), (1, 2)):
+        await shard.collect_after(wait_ms)
+        assert len(shard.take_candidates()) == count
+
+
+async def test_the_bucket_is_listed_once_per_sweep_interval(shard: FakeSession) -> None:
+    """A pack is sealed at the exact age, and its row makes the shard sweep from then on."""
+    pack_id, _ = shard.register()
+    await shard.collect_after(collector.OPEN_MS_MAX)
+    assert rows.read_pack(shard.view, pack_id).state == cold_pb2.PACK_STATE_DEAD
+    await shard.collect_after(DAY_MS)
+    await shard.collect_after(DAY_MS)
+    for wait_ms, is_swept in ((collector.SWEEP_INTERVAL_MS - 1, False), (1, True)):
+        shard.requests.clear()
+        await shard.collect_after(wait_ms)
+        assert bool(shard.requests) is is_swept
+
+
 async def test_the_lost_history_is_fenced(shard: FakeSession) -> None:
     """After a forced recovery, only the recovered shard deletes packs, and only those it knows."""
     shared = shard.move(0)
     forced = shard.force()
     await forced.collect_after(0)
+    forced.requests.clear()
+    await forced.collect_after(0)
+    assert not forced.requests, "the marker is written only once"
     unknown = shard.move(0)
     with pytest.raises(FencedError, match="unsafe recover"):
         await shard.collect_after(DAY_MS)
@@ -346,9 +426,13 @@ async def test_a_pack_that_was_open_at_a_recovery_is_kept(shard: FakeSession) ->
 async def test_short_settings_shorten_the_intervals(shard: FakeSession) -> None:
     """With a grace period of seconds, an abandoned pack is gone within seconds."""
     shard.settings = replace(shard.settings, grace_ms=4_000)
-    shard.register()
+    _, name = shard.register()
     for _ in range(9):
         await shard.collect_after(1_000)
+    assert not shard.objects
+    await shard.collect_after(4_000)
+    shard.objects[name] = b"late"
+    await shard.collect_after(4_000)
     assert not shard.objects
 
 

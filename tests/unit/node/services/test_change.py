@@ -186,6 +186,36 @@ async def test_messages_are_expunged_and_undeleted() -> None:
         assert await alice.calls.fetch(ALICE, ONE) == MAIL
 
 
+async def test_an_expunge_reports_what_it_has_left(monkeypatch: pytest.MonkeyPatch) -> None:
+    """It spares messages without the flag on request, and names unknown ids and remaining UIDs."""
+    async with open_alice() as alice:
+        spared = await alice.call(Expunge(messages=alice.uids(1, 3), only_deleted=True))
+        assert (list(spared.destroyed_ids), spared.served.committed) == ([], True)
+        by_id = Expunge(messages=select_ids(ONE), only_deleted=True)
+        assert isinstance(await expect_error(alice.call(by_id)), errors.BadFieldError)
+        unknown = tokens.format_message_id(9)
+        missing = await alice.call(Expunge(messages=select_ids(unknown)))
+        assert list(missing.not_found_ids) == [unknown]
+        monkeypatch.setattr(rules, "MESSAGES_PER_COMMAND_MAX", 2)
+        first = await alice.call(Expunge(messages=alice.uids(1, 3)))
+        assert first.remaining == alice.uids(3, 3).uid_set
+
+
+async def test_an_undelete_follows_its_selector_and_target() -> None:
+    """Only the messages of the named mailbox and time return, into the named mailbox."""
+    async with open_alice() as alice:
+        await alice.call(Expunge(messages=select_ids(ONE)))
+        alice.node.time_ms += 1_000
+        await alice.call(Expunge(messages=select_ids(TWO)))
+        assert isinstance(await expect_error(alice.call(Undelete())), errors.BadFieldError)
+        assert not (await alice.call(Undelete(expunged={"mailbox_id": OTHER}))).messages
+        request = Undelete(expunged={"from_ms": alice.node.time_ms}, target=TO_OTHER)
+        restored = await alice.call(request)
+        assert [each.id for each in await alice.list_messages(OTHER)] == [TWO]
+        preview = await alice.call(Undelete(expunged={}, validate_only=True))
+        assert (preview.state, preview.HasField("served")) == (restored.state, True)
+
+
 @pytest.mark.parametrize("walked_max", [1, 2, 2_000])
 async def test_undelete_by_time_skips_expired_messages(
     monkeypatch: pytest.MonkeyPatch, walked_max: int
