@@ -111,7 +111,7 @@ def test_a_new_role_gives_old_messages_the_full_age(shard):
         assert shard.run_step(expire_messages=EXPIRE) == outcome
 
 
-def test_expiry_waits_for_a_thaw_and_for_room_in_the_quota(shard):
+def test_expiry_waits_for_a_thaw_and_for_free_quota(shard):
     """A step that must wait reports no more work, so that the leader does not repeat it at once."""
     shard.set_clock(START_MS + HOUR_MS)
     shard.execute(update_account={"account_id": "al", "freeze_ms": 10, "quota_bytes": 4})
@@ -140,7 +140,7 @@ def test_a_rule_is_applied_in_steps_and_then_every_period(shard):
 @pytest.mark.parametrize(
     ("keep_recoverable", "messages_max", "remaining"), [(False, 0, 0), (True, 0, 4), (True, 2, 2)]
 )
-def test_only_the_age_of_a_rule_waits_for_room(shard, keep_recoverable, messages_max, remaining):
+def test_only_the_age_of_a_rule_waits_for_quota(shard, keep_recoverable, messages_max, remaining):
     """A command of an earlier release has the result that a replica of that release reaches."""
     shard.run(d.SetQuota("al", quota_bytes=4))
     task = shard.set_rule(expunge_after_ms=HOUR_MS, messages_max=messages_max)
