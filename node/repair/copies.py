@@ -230,11 +230,12 @@ async def _read(database: Path, *arguments: str) -> AsyncGenerator[tuple[int, by
         command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE
     )
     reader = asyncio.StreamReader()
-    pipe, _ = await asyncio.get_running_loop().connect_read_pipe(
-        lambda: asyncio.StreamReaderProtocol(reader), process.stdout
-    )
+    pipe: asyncio.ReadTransport | None = None
     kind = copy_reader.PACK
     try:
+        pipe, _ = await asyncio.get_running_loop().connect_read_pipe(
+            lambda: asyncio.StreamReaderProtocol(reader), process.stdout
+        )
         while kind not in (copy_reader.SURVEYED, copy_reader.FOUND, copy_reader.DONE):
             async with asyncio.timeout(SILENCE_S_MAX):
                 head = await reader.readexactly(copy_reader.HEAD.size)
@@ -252,7 +253,8 @@ async def _read(database: Path, *arguments: str) -> AsyncGenerator[tuple[int, by
             f"reading {database} made no progress for {SILENCE_S_MAX:.0f} s"
         ) from None
     finally:
-        pipe.close()
+        if pipe is not None:  # Otherwise the event loop has closed it.
+            pipe.close()
         process.kill()
         # A failing disk may keep the process from exiting.
         with suppress(subprocess.TimeoutExpired):
