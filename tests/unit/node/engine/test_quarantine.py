@@ -89,6 +89,7 @@ def test_damage_during_a_rebuild_needs_an_operator(damaged: Path) -> None:
         with pytest.raises(CorruptionError, match="Replace the disk"):
             open_node_store(damaged)
     assert read_quarantined_manifest(damaged) == b"The first damage."
+    assert quarantine.read_damage_marker(damaged) is None
 
 
 @pytest.mark.parametrize("cut_off_before", ["watermark", "db", quarantine.DAMAGED_FILE])

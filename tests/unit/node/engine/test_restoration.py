@@ -9,7 +9,7 @@ from contextlib import closing, contextmanager
 from pathlib import Path
 from random import Random
 from types import SimpleNamespace
-from unittest.mock import AsyncMock
+from unittest import mock
 
 import pytest
 
@@ -93,16 +93,35 @@ def close_cleanly(store: NodeStore, directory: Path) -> None:
     restoration.protect_after_close(directory / "db", directory / "watermark", ())
 
 
-@pytest.fixture
-def contents(tmp_path: Path) -> dict[int, tuple]:
+def write_store(directory: Path) -> dict[int, tuple]:
     """Write a store in which each group has tables of its own, and return the groups' data."""
-    store = open_node_store(tmp_path)
+    store = open_node_store(directory)
     for group in GROUPS:
         fill(store, group)
         store.flush_memtables()
     expected = {group: read_all(store, group) for group in GROUPS}
-    close_cleanly(store, tmp_path)
+    close_cleanly(store, directory)
     return expected
+
+
+@pytest.fixture
+def contents(tmp_path: Path) -> dict[int, tuple]:
+    """Return the data of each group in a closed store."""
+    return write_store(tmp_path)
+
+
+@contextmanager
+def record_syncs():
+    """Yield a list that receives the name of each file or directory that Python code syncs."""
+    names = []
+    fsync = os.fsync
+
+    def record(file: int) -> None:
+        names.append(Path(f"/proc/self/fd/{file}").readlink().name)
+        fsync(file)
+
+    with mock.patch.object(os, "fsync", record):
+        yield names
 
 
 def find_table(directory: Path, family: str, group: int = 2) -> Path:
@@ -684,7 +703,7 @@ def test_only_a_damaged_copy_of_the_watermark_is_replaced(tmp_path: Path, damage
 
 def build_blob_repairer(directory: Path, store: NodeStore) -> FileRepairer:
     """Return a repairer that has what the cleaning of blob files needs."""
-    runtime = SimpleNamespace(store=store, wait_durable=AsyncMock())
+    runtime = SimpleNamespace(store=store, wait_durable=mock.AsyncMock())
     return FileRepairer(directory, runtime, Throttle(BackgroundBudget()))
 
 
