@@ -318,7 +318,9 @@ class RepairManager:
             if await self._obtain_permission(groups):
                 await self._give_up_files(scopes, lost_files[0].reason)
         # While there is a quarantine, only a replica whose earlier data is in it can start again.
-        for group in condemned.keys() & self._replicas.keys():
+        for group in condemned:
+            if group not in self._replicas:
+                continue  # The replica was moved away in the meantime.
             is_next = not self.quarantine_reason or self._store.is_lost(group)
             if is_next and not self.files.is_lost(group) and await self._obtain_permission([group]):
                 await self._give_up_replica(group, condemned[group])

@@ -125,11 +125,13 @@ class NoPeers:
 class RecoveryNode:
     """The components of a node that deal with copies, on one data directory."""
 
-    def __init__(self, directory: Path) -> None:
+    def __init__(self, directory: Path, view: Any = None, peers: Any = None) -> None:
         self.directory = directory
+        self.view = view = view or FakeView()
+        self.peers = peers = peers or NoPeers()
+        self.aborts: list[Exception] = []
         self.store = NodeStore.open(directory, cluster_id=CLUSTER, node=1)
         self.host = host = RaftHost(1, seed=1)
-        view, no_peers = cast("Any", FakeView()), cast("Any", NoPeers())
         metrics = NodeMetrics(CollectorRegistry())
         self.runtime = Runtime(self.store, host, RaftSettings(), metrics)
         self.replicas = self.runtime.replicas
@@ -141,11 +143,11 @@ class RecoveryNode:
             view,
             self.runtime,
             self.hosting,
-            no_peers,
+            peers,
             self.copies,
-            peers=no_peers,
+            peers=peers,
             budget=BackgroundBudget(),
-            abort=lambda _: None,
+            abort=self.aborts.append,
         )
         record_missing = self.repairs.bodies.record_missing
         self.service = RecoveryService(
@@ -206,9 +208,11 @@ class RecoveryNode:
 
 
 @asynccontextmanager
-async def running(directory: Path) -> AsyncIterator[RecoveryNode]:
+async def running(
+    directory: Path, view: Any = None, peers: Any = None
+) -> AsyncIterator[RecoveryNode]:
     """Start or restart a node on a data directory, and stop it on exit."""
-    node = RecoveryNode(directory)
+    node = RecoveryNode(directory, view, peers)
     runtime_task = asyncio.create_task(node.runtime.run(lambda *_: None, lambda _: None))
     try:
         yield node

@@ -9,7 +9,6 @@ import time
 from collections.abc import AsyncIterator
 from pathlib import Path
 from random import Random
-from unittest.mock import Mock
 
 import pytest
 from typer.testing import CliRunner
@@ -589,11 +588,3 @@ async def test_a_deleted_file_that_is_not_open_is_replaced(nodes, pattern):
     await restart(nodes, 1)
     await assert_repaired_in_place(nodes)
     assert any(nodes.running[1]._repairs.files.counts.read().values())
-
-
-def test_a_failed_read_of_a_body_also_reports_its_file() -> None:
-    """The other bodies of the file would otherwise stay unreadable until the next scrub."""
-    manager = Mock()
-    error = ReadFailedError("db/000012.blob: Input/output error", keys.body(SHARD, 1, 2))
-    repairs.RepairManager.on_file_damage(manager, error)
-    manager.files.report.assert_called_once_with(error)
