@@ -92,7 +92,9 @@ def test_every_body_is_accounted_for(store):
     store.corrupt(THIRD)
     store.purge(RECENT)
     store.corrupt(RECENT)
-    assert finish(BodyAudit(store, GROUP)) == pb.AuditBodiesResponse(
+    audit = BodyAudit(store, GROUP)
+    store.purge(SECOND)  # The audit describes the state at its start.
+    assert finish(audit) == pb.AuditBodiesResponse(
         applied_index=12,
         stored=7,
         stored_bytes=7 * BODY_BYTES - 2,

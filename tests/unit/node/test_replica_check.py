@@ -145,6 +145,16 @@ async def test_the_first_entry_of_the_log_is_checked(store):
     assert await list_log_damage(store) == ([1, 1, 1], [RECENT])
 
 
+async def test_a_log_whose_end_is_unknown_is_not_taken_for_empty(store):
+    """The table with its last entry was damaged when the store was opened."""
+    store.lose(UNAPPLIED[0])
+    state = store._state(GROUP)
+    state.last_index = store.get_base(GROUP).index
+    state.lacks_last_index = True
+    _, reported = await list_log_damage(store)
+    assert reported == [UNAPPLIED[0]]
+
+
 async def test_a_compaction_during_the_check_hides_no_damage(store, monkeypatch):
     """The damaged entry is the first one of the log when it is found."""
     read_entries = replica_check.disk_reads.read_entries

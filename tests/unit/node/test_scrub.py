@@ -14,7 +14,7 @@ from random import Random
 from types import SimpleNamespace
 
 import pytest
-from tests.unit.node.repair_model import ManualTime
+from tests.unit.node.repair_model import ManualTime, RecordingThrottle
 
 from engine_machines import GROUP, INITIAL_CONFIGURATION, OTHER, REPLICA, append, command
 from mailraft.node.common import failpoints
@@ -174,7 +174,7 @@ async def test_an_intact_store_is_read_completely(fixture: ScrubFixture) -> None
     rows = sum(
         len(encoded) for group in (GROUP, OTHER) for _, encoded in fixture.store.bodies(group)
     )
-    assert state.completed_bytes > 2 * rows
+    assert state.completed_bytes > 3 * rows, "a body is read in its file, its entry and its row"
     assert state.errors == 0
     assert fixture.passes_when_settled == [0], "a pass counts only after its repairs"
     assert (fixture.intact_passes, fixture.scrub.running) == (1, False)
@@ -394,6 +394,18 @@ async def test_a_check_is_repeated_until_it_fails_too_often_at_one_row(
     assert (len(fixture.passes_when_settled), fixture.scrub.state.errors) == (attempts, errors)
 
 
+async def test_only_the_check_of_a_single_replica_has_a_guaranteed_share(fixture, monkeypatch):
+    """A repair waits for it, but nothing waits for a pass."""
+    throttle = RecordingThrottle()
+    monkeypatch.setattr(fixture.scrub, "_throttle", throttle)
+    await fixture.scrub.run_pass()
+    assert not throttle.sizer.work_s
+    throttle.steps.clear()
+    await fixture.scrub.check_replica(GROUP)
+    assert throttle.sizer.work_s
+    assert sum(rows for _, rows in throttle.steps) > ENTRIES
+
+
 async def test_a_quarantined_or_removed_replica_is_skipped(fixture: ScrubFixture) -> None:
     """Its damage would be counted again in every pass."""
     fixture.overwrite(keys.BODY, keys.body(GROUP, 1, 5, 0), b"damaged")
@@ -588,12 +600,17 @@ async def test_a_pass_ends_although_the_node_keeps_restarting(
             raise asyncio.CancelledError
 
     monkeypatch.setattr(Scrub, "_save", save_and_stop)
+    check_file = Scrub._check_file
+    checked: list[Path] = []
+    monkeypatch.setattr(Scrub, "_check_file", lambda s, e: checked.append(e) or check_file(s, e))
     for _ in range(30):
         if (scrub := fixture.make_scrub())._is_due():
             with contextlib.suppress(asyncio.CancelledError):
                 await scrub.run_pass()
             starts.add(scrub.state.begun_ms)
     assert (scrub.state.passes, len(starts)) == (1, 1)
+    database_files = [each for each in checked if each.parent.name == "db"]
+    assert database_files == sorted(set(database_files))
     assert verified == [body for group in (GROUP, OTHER) for _, body in fixture.store.bodies(group)]
     assert {each.name for each in fixture.directory.glob("db/*.sst")} <= scrub.state.files.keys()
 

@@ -2,7 +2,7 @@
 
 from dataclasses import replace
 from types import SimpleNamespace
-from unittest.mock import AsyncMock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
@@ -18,6 +18,7 @@ from mailraft.node.repair.pack_scrub import READ_EVERY_DAYS, PackScrub
 from mailraft.objects.encryption import EncryptionKey, KeyRing, NewerEncryptionError
 from mailraft.objects.s3 import BucketUnavailableError
 from mailraft.wire import errors
+from mailraft.wire.slots import SLOTS
 
 DAY_MS = 24 * 3600 * 1000
 
@@ -54,6 +55,10 @@ class TwoPacks:
         name = f"{directory}/{'f' * 31}{number}"
         self.cluster.objects[name] = pack.build_pack(self.cluster.keys, name, copies).data
         return name
+
+    def release(self, name):
+        """Store the marker with which a lost history has given up a pack."""
+        self.cluster.objects[names.release_name(name, SLOTS)] = b""
 
     def damage(self, number):
         """Overwrite a pack, so that only a read reveals the damage."""
@@ -124,12 +129,43 @@ async def test_a_shard_without_cold_bodies_does_not_use_the_bucket(shard):
     shard.take_reads()
     assert await shard.scrub.scrub(SHARD) == 0
     assert await pack_repair.salvage(shard.open_session(), []) == 0
+    assert await shard.check(open_bucket=Mock(side_effect=BucketUnavailableError("gone"))) == []
     assert (shard.cluster.requests, shard.scrub.list_unchecked()) == ([], [])
 
 
-async def test_a_check_decides_only_on_a_current_state(shard, monkeypatch):
-    """Another leader may have emptied a pack and deleted it while it was being read."""
-    del shard.cluster.objects[shard.names[0]]
+async def test_a_released_pack_is_lost_without_a_read(shard):
+    """Another shard may delete it at any time."""
+    name = shard.names[0]
+    shard.release(name)
+    check = PackCheck(shard.open_session(), lambda _: True)
+    problem = f"the pack {name} was released for deletion by a lost history"
+    lost = LostPack(shard.ids[0], problem, shard.positions[:2])
+    assert [each async for each in check.iter_lost()] == [lost]
+    assert shard.take_reads() == [shard.names[1]]
+
+
+async def test_long_scans_let_other_tasks_run(shard, monkeypatch):
+    """A shard can have millions of packs and bodies, and the event loop also serves clients."""
+    pause = AsyncMock()
+    for module in (pack_check, pack_repair):
+        monkeypatch.setattr(module, "_ROWS_PER_SLICE", 1)
+        monkeypatch.setattr(module, "asyncio", SimpleNamespace(sleep=pause))
+    assert await shard.check() == []
+    assert pause.await_count == 2 * len(shard.ids)
+    pause.reset_mock()
+    shard.add_unknown_pack(1, *shard.list_copies(4))
+    shard.damage(0)
+    assert await pack_repair.salvage(shard.open_session(), shard.ids[:1]) == 0
+    assert pause.await_count == 3, "the lost pack has two bodies, and the unknown one has one"
+
+
+@pytest.mark.parametrize("is_released", [False, True])
+async def test_a_check_decides_only_on_a_current_state(shard, monkeypatch, is_released):
+    """Another leader may have emptied a pack and given it up during the check."""
+    if is_released:
+        shard.release(shard.names[0])
+    else:
+        del shard.cluster.objects[shard.names[0]]
     read = shard.cluster.replica.read
     deadlines = []
 
@@ -242,6 +278,7 @@ async def test_the_scrub_salvages_bodies_from_unknown_packs(shard):
         shard.add_unknown_pack(2, *shard.list_copies(0, 2, 4)),
         shard.add_unknown_pack(3, *shard.list_copies(1)),
     ]
+    shard.release(needed[1])
     shard.add_unknown_pack(4, *shard.list_copies(1))
     assert await shard.scrub.scrub(SHARD) == 1
     assert shard.take_reads("get") == [unreadable, *needed]
