@@ -322,12 +322,13 @@ async def test_the_end_of_a_scrub_replaces_discarded_parity_and_the_log(node):
     await node.run_task("parity")
     assert node.list_unprotected() == [node.table], "an unchanged store is not listed again"
     await node.repairer.finish_check()
-    with limit_free_space(0):
-        await node.run_task("parity")
+    error = OSError(errno.ENOSPC, "the disk is full")
     with (
-        patch.object(parity, "protect", side_effect=OSError(errno.ENOSPC, "the disk is full")),
-        pytest.raises(OSError, match="the disk is full"),
+        patch.object(restoration, "protect_tables", side_effect=error),
+        pytest.raises(OSError, match="full"),
     ):
+        await node.run_task("parity")
+    with limit_free_space(0):
         await node.run_task("parity")
     await node.run_task("parity")
     assert node.list_unprotected() == []
