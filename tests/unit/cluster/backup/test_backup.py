@@ -39,6 +39,7 @@ from mailraft.cluster.backup.restoring.account import iter_account_ids, read_acc
 from mailraft.cluster.backup.restoring.archived_log import LogAfterBackup
 from mailraft.cluster.backup.restoring.base_backups import NotArchivedError
 from mailraft.cluster.backup.restoring.replay import reconstruct_shard
+from mailraft.cluster.backup.shard_checks import check_bodies
 from mailraft.cluster.backup.verify import verify
 from mailraft.cluster.errors import ClusterError
 from mailraft.internal.v1 import command_pb2
@@ -128,6 +129,7 @@ def test_a_directory_store_lists_only_complete_files(store: DirectoryStore, tmp_
     (tmp_path / "store" / "a" / ".partial").write_bytes(b"half")
     assert list(store.list("a/")) == [("a/b/one", 1), ("a/two", 2)]
     assert list(store.list("a/b/")) == [("a/b/one", 1)]
+    assert list(store.list("a/t")) == [("a/two", 2)]
     assert list(store.list("none/")) == []
     store.put("a/two", b"3")
     assert (store.get("a/two"), store.has("a/two")) == (b"3", True)
@@ -167,7 +169,14 @@ def test_verify_counts_what_was_backed_up(shard: BackedUpShard, store: Directory
     assert result.problems == []
     assert (result.backups, result.shards, result.segments, result.entries) == (2, 2, 10, 10)
     assert result.bodies == 10 + 20
-    assert verify(store, CLUSTER, ("b-2",)).backups == 1
+    saved = [chunk for each in list_backups(store) for chunk in each.chunks()]
+    assert result.rows == sum(each.rows for each in saved)
+    log_bytes = sum(each.size_bytes for each in shard.entries[-10:])
+    assert result.size_bytes == sum(each.size_bytes for each in saved) + log_bytes
+    assert (result.status, result.warnings, len(result.coverage.ranges)) == ("OK", [], 1)
+    progress = []
+    assert verify(store, CLUSTER, ("b-2",), progress.append).backups == 1
+    assert sum(progress) == list_backups(store)[-1].size_bytes
     newest = list_backups(store, CLUSTER)[-1].shards[0]
     assert (newest.accounts, newest.messages, newest.bodies) == (1, 20, 20)
 
@@ -219,6 +228,65 @@ def test_verify_finds_a_body_that_no_chunk_holds(
     store.put(newest.name, seal(BackupFileKind.MANIFEST, json.dumps(edited).encode()))
     (problem,) = verify(store, CLUSTER).problems
     assert "10 bodies cannot be restored, the first: body 3-0 is missing" in problem
+    assert problem.endswith("(accounts: alice)")
+
+
+@pytest.mark.parametrize(
+    ("fault", "texts"),
+    [
+        ("count", ["but the manifest records (1, 3, 2)"]),
+        ("order", ["is out of order"]),
+        ("digest", ["does not lead to the next backup", "b-2 shard 1: "]),
+        ("chunks", ["is missing", "is missing"]),
+        ("shard", ["shards [2] are missing"]),
+        ("map", ["shards"]),
+        ("format", ["has format 3"]),
+        ("no backup", ["there is no backup, and", "there is no backup of the shard"]),
+    ],
+)
+def test_verify_names_each_fault_of_a_backup_once(
+    shard: BackedUpShard, store: DirectoryStore, fault: str, texts: list[str]
+) -> None:
+    """All files that exist have correct checksums, so only the trial restore finds the fault."""
+    shard.deliver("alice", build_message(1), 1)
+    first = shard.backup(store, "b-1")
+    shard.deliver("alice", build_message(2), 2)
+    shard.archive(LogArchive(store, CLUSTER), shard.index - 1, shard.index, 2)
+    newest = shard.backup(store, "b-2")
+    [part] = newest.shards
+    changes = {
+        "count": {"shards": (replace(part, messages=3),)},
+        "order": {"shards": (replace(part, state=part.state * 2),)},
+        "digest": {"shards": (replace(part, digest=first.shards[0].digest),)},
+        "shard": {"cluster_map": {"shards": [{"id": 1}, {"id": 2}]}},
+        "map": {"cluster_map": {"shards": [{"id": 1, "replicas": 1}]}},
+    }
+    sealed = replace(newest, **changes.get(fault, {})).encode()
+    store.put(newest.name, sealed.replace(b" 1 ", b" 3 ", 1) if fault == "format" else sealed)
+    if fault == "chunks":
+        store.delete(*(each.name for each in newest.chunks()))
+    if fault == "no backup":
+        store.delete(first.name, newest.name)
+    result = verify(store, CLUSTER)
+    assert result.status == "DAMAGED"
+    for problem, text in zip(result.problems, texts, strict=True):
+        assert text in problem
+
+
+@pytest.mark.parametrize("action", ["deliver", "append", "upload_part"])
+@pytest.mark.parametrize(
+    ("stored", "text"),
+    [((bodies.encode(b"two"),), " has the wrong sha256"), ((b"\xff",), ": "), ((), " is missing")],
+)
+def test_the_new_bodies_of_each_command_are_checked(action: str, stored: tuple, text: str) -> None:
+    """The bodies of a command follow those of the earlier commands in its entry."""
+    body = delivery("alice", b"one", 0).deliver.body
+    fields = {"items": [{}, {"body": body}]} if action == "append" else {"body": body}
+    batch = command_pb2.CommandBatch(commands=[{"deliver": {}}, {"body_base": 1, action: fields}])
+    entry = Entry(7, 1, EntryKind.COMMAND, batch.SerializeToString(), (b"", bodies.encode(b"one")))
+    check_bodies(entry)
+    with pytest.raises(DamagedBackupError, match=f"body 7-1 of the log{text}"):
+        check_bodies(replace(entry, bodies=(b"", *stored)))
 
 
 def test_verify_compares_archived_bodies_with_what_was_delivered(
@@ -234,6 +302,8 @@ def test_verify_compares_archived_bodies_with_what_was_delivered(
     problems = verify(store, CLUSTER).problems
     assert f"body {original.index}-0 of the log has the wrong sha256" in problems[0]
     assert first.id not in problems[0]
+    assert problems[0].startswith(f"clusters/{CLUSTER}/log/")
+    assert problems[1].startswith(f"{first.id} shard 1: 1 bodies cannot be restored")
 
 
 # ---- incremental and prune -----------------------------------------------------------------------
@@ -272,7 +342,7 @@ def test_prune_keeps_what_a_kept_backup_needs(
         shard.archive(archive, shard.index - 1, shard.index, number)
     size_bytes = sum(size for _, size in store.list(""))
     preview = prune(store, CLUSTER, 1, dry_run=True)
-    assert (preview.backups, preview.kept) == (("b-1",), 1)
+    assert (preview.backups, preview.kept, preview.chunks) == (("b-1",), 1, 1)
     assert sum(size for _, size in store.list("")) == size_bytes
     result = prune(store, CLUSTER, 1)
     assert result == preview
@@ -294,6 +364,11 @@ def test_prune_keeps_the_chunks_of_another_cluster(
     assert prune(store, CLUSTER, 1).backups == ("b-1",)
     remaining = dict(store.list("chunks/"))
     assert {each.name for each in foreign.chunks()} <= remaining.keys()
+    foreign = replace(foreign, cluster_id="cluster-0")
+    store.put(foreign.name, b"damaged")
+    for cluster_id in (CLUSTER, foreign.cluster_id):
+        with pytest.raises(DamagedBackupError, match=foreign.name):
+            prune(store, cluster_id, 1, drop_damaged=True)
 
 
 def test_prune_removes_nothing_if_a_manifest_is_damaged(
@@ -304,8 +379,9 @@ def test_prune_removes_nothing_if_a_manifest_is_damaged(
     path = tmp_path / "store" / list_backups(store, CLUSTER)[1].name
     path.write_bytes(path.read_bytes()[:-1])
     before = list(store.list(""))
-    with pytest.raises(DamagedBackupError):
-        prune(store, CLUSTER, 1)
+    for drop_damaged in (False, True):
+        with pytest.raises(DamagedBackupError):
+            prune(store, CLUSTER, 1, drop_damaged=drop_damaged)
     assert list(store.list("")) == before
 
 
@@ -338,6 +414,7 @@ def test_a_store_with_several_clusters_requires_a_cluster_id(store: DirectorySto
     with pytest.raises(BackupNotFoundError):
         find_only_cluster(store)
     store.put("clusters/a/head", b"")
+    store.put("clusters/c/owner", b"")
     assert find_only_cluster(store) == "a"
     store.put("clusters/b/head", b"")
     with pytest.raises(BackupNotFoundError) as raised:

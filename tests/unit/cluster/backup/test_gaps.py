@@ -93,8 +93,10 @@ def test_a_missing_segment_is_a_gap_until_the_next_backup(shard, lost, until_ms,
     for options in ({}, {"backup": shard.first.id}):
         with pytest.raises(DamagedBackupError, match=r"gap.*missing"):
             shard.count_restored(**options)
-    [problem] = verify(shard.store, CLUSTER).problems
+    result = verify(shard.store, CLUSTER)
+    [problem] = result.problems
     assert "to the latest state" in problem
+    assert not result.warnings
     shard.back_up(40)
     assert shard.count_restored() == 3
     assert shard.list_ranges() == [(0, until_ms), (30, 40)]
@@ -194,7 +196,10 @@ def test_a_pruned_log_is_a_gap_but_no_damage(shard):
     record_prune(shard.store, CLUSTER, [shard.first, shard.back_up(30)], pruned)
     shard.add_segments(40)
     shard.store.delete(*pruned)
-    assert not verify(shard.store, CLUSTER).problems
+    result = verify(shard.store, CLUSTER)
+    assert not result.problems
+    [warning] = result.warnings
+    assert warning.startswith("the archive of s1 has a gap from 2027-01-15T08:00:00.001Z to ")
     assert shard.list_ranges() == [(0, 1), (20, 45)]
     assert shard.count_restored(backup=shard.first.id) == 0
 

@@ -6,6 +6,7 @@ import json
 import random
 from collections.abc import AsyncIterator
 from contextlib import closing
+from dataclasses import replace
 from functools import partial
 from itertools import groupby, pairwise
 from pathlib import Path
@@ -27,6 +28,7 @@ from mailraft.cluster.backup.prune import prune
 from mailraft.cluster.backup.restoring.account import read_account
 from mailraft.cluster.backup.restoring.replay import reconstruct_shard
 from mailraft.cluster.backup.restoring.snapshot_source import list_unreadable
+from mailraft.cluster.backup.roll_forward import BackupRollForward
 from mailraft.cluster.backup.schedule import BackupSchedule, ScheduledPrune
 from mailraft.cluster.backup.stores.bucket import BucketStore
 from mailraft.cluster.backup.verify import verify
@@ -533,3 +535,41 @@ async def test_a_restore_takes_a_body_from_any_file(
     assert (result.status, result.incomplete) == ("INCOMPLETE", [omission])
     assert omission not in result.warnings
     assert not result.unreadable
+
+
+@pytest.mark.parametrize(
+    ("fields", "problem"),
+    [
+        ({}, ""),
+        ({"gap": True}, "compacted"),
+        ({"configuration_version": 1 << 32}, "forced recovery"),
+        ({"last_slot": 0}, "was split"),
+    ],
+)
+async def test_a_backup_is_rolled_forward_only_by_its_own_log(
+    site: LossySite, fields: dict, problem: str
+) -> None:
+    """The log arrives in parts, and the result still says which bodies it omits and why."""
+    base = await site.back_up_without(site.deliver())
+    shard = replace(base.shards[0], omission_cause="an outage", is_omission_temporary=True)
+    base = replace(base, shards=(shard,))
+    for _ in range(2):
+        site.deliver()
+
+    async def read_log(*arguments: int, **_: int):
+        read = await ShardNodes(site.shard).read_log(*arguments)
+        return replace(read, entries=read.entries[:1], **fields)
+
+    site.nodes.read_log = read_log
+    roll_forward = BackupRollForward(site.nodes, site.store, base, lambda _: GROUP, 0)
+    if problem:
+        with pytest.raises(errors.UnavailableError, match=problem):
+            await roll_forward.run({GROUP})
+        return
+    manifest = await roll_forward.run({GROUP})
+    [advanced] = manifest.shards
+    assert advanced.digest == site.shard.digests[site.shard.index].hex()
+    assert sum(each.rows for each in advanced.body_chunks) == 2
+    assert manifest.describe_omission() == base.describe_omission()
+    assert advanced.is_omission_temporary
+    assert manifest.new_bytes > base.new_bytes

@@ -13,11 +13,13 @@ from pathlib import Path
 from unittest.mock import Mock
 
 import pytest
+from google.protobuf.json_format import MessageToDict
 
 from backed_up_shard import CLUSTER, GROUP, BackedUpShard, ShardNodes
 from mailraft.cluster.backup import repair, scrub, stream
 from mailraft.cluster.backup.create import create
 from mailraft.cluster.backup.format.archive import list_segment_names, read_head
+from mailraft.cluster.backup.format.catalog import read_catalog
 from mailraft.cluster.backup.format.envelope import DamagedBackupError
 from mailraft.cluster.backup.format.manifest import BackupManifest, list_backups
 from mailraft.cluster.backup.format.store import ENCRYPTION_MARKER, BackupStore, DirectoryStore
@@ -31,6 +33,7 @@ from mailraft.cluster.backup.stores.key_file import create_key_file
 from mailraft.cluster.backup.stores.opening import open_backup_store
 from mailraft.cluster.backup.verify import verify
 from mailraft.node.common.interfaces import CompactLog, Configuration, LogBase
+from mailraft.v1 import admin_pb2
 from mailraft.wire import errors
 from memory_bucket import MemoryBucket
 from three_nodes import wait_until
@@ -141,6 +144,22 @@ async def test_a_backup_needs_every_new_body(site: Site, monkeypatch: pytest.Mon
     assert not list_backups(site.store)
     manifest = await create(site.nodes, site.store, allow_incomplete=True)
     assert manifest.shards[0].omitted == ((lost_index, 0),)
+
+
+async def test_a_backup_records_its_origin(site: Site) -> None:
+    """A restore needs the settings, and the catalog shows a loss."""
+    first = await site.back_up()
+    site.deliver()
+    progress = []
+    settings = admin_pb2.Settings(undelete_window_ms=5)
+    second = await create(site.nodes, site.store, settings=settings, on_progress=progress.append)
+    full = await create(site.nodes, site.store, full=True)
+    assert [each.parent for each in (first, second, full)] == ["", first.id, ""]
+    assert (first.settings, second.settings) == ({}, MessageToDict(settings))
+    assert second.began_ms <= second.ended_ms
+    assert 0 < sum(progress) < second.size_bytes
+    assert list(read_catalog(site.store, CLUSTER).backups) == [first.id, second.id, full.id]
+    assert not site.store.has(f"clusters/{CLUSTER}/head")
 
 
 async def test_a_backup_of_an_earlier_state_is_refused(site: Site) -> None:

@@ -80,6 +80,8 @@ async def test_a_copy_is_refused(
     await create(nodes, store)
     with pytest.raises(StoreSharedError):
         prune(store, CLUSTER, 1)
+    assert prune(store, CLUSTER, 1, force=True, dry_run=True).backups
+    assert store.has(f"clusters/{CLUSTER}/conflict")
     assert prune(store, CLUSTER, 1, force=True).backups
     assert not prune(store, CLUSTER, 1).backups
 

@@ -13,11 +13,13 @@ import pytest
 from backed_up_shard import CLUSTER, delivery
 from mailraft.cluster.backup import layout
 from mailraft.cluster.backup.body_search import BodySearch
+from mailraft.cluster.backup.coverage import TimeRange, compute_coverage
 from mailraft.cluster.backup.create import create
 from mailraft.cluster.backup.format import envelope
 from mailraft.cluster.backup.format.archive import read_head
 from mailraft.cluster.backup.format.manifest import SlotOwner, list_backups
 from mailraft.cluster.backup.format.store import DirectoryStore
+from mailraft.cluster.backup.inventory import StoreInventory
 from mailraft.cluster.backup.prune import prune
 from mailraft.cluster.backup.restoring import replay
 from mailraft.cluster.backup.restoring.account import iter_account_ids, read_account
@@ -144,7 +146,9 @@ async def test_every_archived_time_is_restored(site, seed):
     for at_ms in (split_ms - 1, split_ms, rng.randrange(first_ms, site.now_ms)):
         assert site.restore(at_ms) == site.history[at_ms]
     await create(site.nodes, site.store)
-    assert verify(site.store, CLUSTER).problems == []
+    result = verify(site.store, CLUSTER)
+    assert (result.problems, result.warnings) == ([], [])
+    assert result.coverage.ranges == [TimeRange(first_ms, site.now_ms)]
     prune(site.store, CLUSTER, 2)
     at_ms = rng.randint(list_backups(site.store, CLUSTER)[0].ended_ms, site.now_ms)
     assert site.restore(at_ms) == site.history[at_ms]
@@ -187,7 +191,9 @@ async def test_a_backup_omits_a_child_that_appears_after_the_read(site):
         list(split)
         site.nodes.map = site.map
 
-    await create(site.nodes, site.store, on_progress=split_now)
+    saved = (await create(site.nodes, site.store, on_progress=split_now)).parse_map()
+    assert [each.id for each in saved.shards] == [1]
+    assert [(e.shard, e.first_slot, e.last_slot) for e in saved.slots] == [(1, 0, SLOTS - 1)]
     assert site.restore() == site.model
     assert verify(site.store, CLUSTER).problems == []
 
@@ -224,6 +230,11 @@ async def test_the_archive_is_not_complete_without_the_child(site):
     site.nodes.unreachable = {2}
     await stream.step()
     assert site.read_archived_ms() == before_ms
+    coverage = compute_coverage(StoreInventory(site.store, CLUSTER))
+    assert [each.ranges for each in coverage.shards] == [
+        [TimeRange(before_ms, site.now_ms)],
+        [TimeRange(before_ms, before_ms)],
+    ]
     with pytest.raises(NotArchivedError, match="shard 2 is archived only"):
         site.restore_one(HIGH, site.now_ms)
     site.nodes.unreachable = set()
