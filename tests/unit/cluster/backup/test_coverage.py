@@ -39,9 +39,9 @@ class SketchedStore(BucketStore):
         self._archive = LogArchive(self, CLUSTER)
         self._history = 0
         for word in sketch.split():
-            self._perform(word)
+            self.perform(word)
 
-    def _perform(self, word: str) -> None:
+    def perform(self, word: str) -> None:
         action, _, fault = word.partition(":")
         if action == "force":
             self._history += 1
@@ -96,7 +96,10 @@ class SketchedStore(BucketStore):
 
 def describe_coverage(store: SketchedStore) -> str:
     """Return the ranges of shard 1, and then its gaps with the last word of each cause."""
-    shard = compute_coverage(StoreInventory(store, CLUSTER)).shards[0]
+    coverage = compute_coverage(StoreInventory(store, CLUSTER))
+    shard = coverage.shards[0]
+    problems = [each for each in shard.gaps if each.is_damage or each.until_ms is None]
+    assert sum(each.startswith("shard 1 ") for each in coverage.list_problems()) == len(problems)
     parts = [f"{each.from_ms}-{each.until_ms}" for each in shard.ranges]
     for gap in shard.gaps:
         causes = "+".join(each.split()[-1] for each in gap.cause.split("; "))
@@ -135,6 +138,7 @@ def survey(store: SketchedStore) -> StoreScrubber:
         ("0-5:old 7-10:old b12 10-20:old", "12-22", 0, 1, [], []),
         # Segments are lost.
         ("b10 10-20:missing 20-30", "10-11 missing:11-", 1, 1, [1], [1]),
+        ("b10 10-20 20-30:missing 30-40 b35", "10-22 35-42 missing:22-35", 1, 1, [1], []),
         ("b10 10-20:damaged b20 20-30", "10-11 20-32 damaged:11-20", 1, 0, [1, 2], []),
         ("b10 10-20:damaged 20-30 b25", "10-11 25-32 damaged:11-25", 1, 1, [1], []),
         ("b10 10-20 20-30:damaged 30-40:missing 40-50", "10-22 damaged:22-", 2, 1, [1], [1]),
@@ -151,7 +155,7 @@ def survey(store: SketchedStore) -> StoreScrubber:
         ("b10 10-20 force b15:missing", "10-22 missing:22-", 1, 0, [1, 2], [1, 2]),
         # Manifests and chunks are lost.
         ("b10:missing 10-20 b20", "20-22 missing:11-20", 1, 0, [1, 2], []),
-        ("b10 10-20 b20:damaged", "10-22", 1, 0, [1, 2], [1, 2]),
+        ("b5:damaged b10 10-20 b20:damaged", "10-22 damaged:6-10", 2, 0, [1, 2], [1, 2]),
         ("b10:incomplete 10-20 b15", "15-22 missing:10-15", 1, 0, [1], []),
         ("b10 10-20:missing 20-30 b30:incomplete", "10-11 missing+missing:11-", 2, 1, [1], [1]),
         ("b10 b20:incomplete b30:incomplete b40", "10-11 40-41 missing:11-40", 2, 0, [1], []),
@@ -193,6 +197,12 @@ def test_a_survey_finds_missing_files_without_a_pass():
         assert scrubber.is_pass_complete
         assert scrubber.list_lost_files()[1:] == lost
         assert scrubber.has_segment(name) == (not lost)
+    scrubber.save()
+    store.perform("b70")
+    store.perform("prune")
+    scrubber = survey(store)
+    scrubber.check(ALL_BYTES)
+    assert not scrubber.list_lost_files()
 
 
 @pytest.mark.parametrize(("requests", "unread", "rotten"), [(0, 3, 0), (1, 2, 0), (2, 1, 1)])

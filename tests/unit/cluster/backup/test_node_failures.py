@@ -111,6 +111,7 @@ async def test_only_full_voters_of_the_current_history_are_read() -> None:
 @pytest.mark.parametrize(
     ("fields", "error", "text"),
     [
+        ([], errors.UnavailableError, "shard 1"),
         ([{"end": {}}], errors.UnavailableError, "shard 1"),
         ([{"begin": {}}], errors.UnavailableError, "shard 1"),
         ([{"begin": {}}, {"pack": {"number": 1}}], DamagedBackupError, "expected pack 0"),
@@ -198,4 +199,6 @@ async def test_only_an_old_node_has_nothing_to_report(code: str) -> None:
             continue
         with pytest.raises(type(errors.from_rpc_error(build_error(code)))):
             await asyncio.wait_for(call(), 60)
-    assert fetch_map.called == (code == "UNAVAILABLE")
+    assert (fetch_map.call_count > node_client.RETRY_S_MAX) == (code == "UNAVAILABLE")
+    for call in stub.ReadContents.call_args_list:
+        assert (call.args[0].group, "timeout" in call.kwargs) == (1, True)

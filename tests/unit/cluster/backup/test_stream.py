@@ -150,10 +150,15 @@ async def test_buffered_entries_count_as_lag_until_they_are_stored(cluster):
         assert len(cluster.progress) == 1
     assert cluster.list_segments() == [(10, 10, 0), (10, 13, 10), (13, 14, 12)]
     assert list_lags_ms(cluster.statuses[-1]) == [500, 500]
+    head_copy = archive.read_head_file(cluster.store, archive.format_head_copy_name(CLUSTER))
+    assert head_copy[1].index == 14
+    cluster.store.put(f"clusters/{CLUSTER}/conflict", b"")
     await pass_virtual_time(100)
-    restarted = cluster.create_service()
+    restarted = cluster.create_service(schedule=BackupSchedule(keep=1))
     await restarted.begin()
     assert list_lags_ms(restarted.build_status()) == [100_500, 100_500]
+    await restarted.step()
+    assert "two clusters" in restarted.build_status().prune_problem
     assert (cluster.reasons, cluster.refreshes) == ([stream.BEGIN], 0)
 
 
@@ -295,6 +300,7 @@ async def test_the_service_ends_if_it_has_nothing_to_continue_or_no_store(cluste
         (3, {}, True),
         (1, {"configuration_version": FORCED_VERSION}, False),
         (1, {"gap": True}, False),
+        (1, {"entries": []}, False),
         (1, errors.UnavailableError("no leader"), False),
     ],
 )
@@ -308,6 +314,9 @@ async def test_only_the_same_history_refills_a_lost_segment(cluster, lost, fault
         cluster.indexes[1] = index
         await service.step()
     await pass_virtual_time(1)
+    service.segment_s = 60
+    cluster.indexes[1] = 17
+    await service.step()
     after, last, time_s = cluster.list_segments()[lost]
     name = archive.list_segment_names(cluster.store, CLUSTER)[lost]
     cluster.store.put(name, b"damaged")
@@ -318,15 +327,20 @@ async def test_only_the_same_history_refills_a_lost_segment(cluster, lost, fault
     if is_rewritten:
         assert cluster.list_segments()[lost] == (after, last, time_s - 1)
         assert not status.damaged_files
+        service.flush()
+        assert (16, 17, 4) in cluster.list_segments()
     else:
         assert (status.damaged_name, status.damaged_files) == (name, 1)
         found = [(each.gaps, each.is_damaged, each.has_open_gap) for each in status.shards]
         assert found == [(1, True, True), (0, False, False)]
+        await service.step()
+        assert not service.build_status().shards[0].has_open_gap
 
 
 @in_virtual_time
 async def test_the_running_service_finds_later_damage(cluster, monkeypatch):
     """Its passes repeat with pauses, and a blocked prune is retried until it succeeds."""
+    await pass_virtual_time(1_000)
     first = await cluster.take_backup()
     await pass_virtual_time(2)
     await cluster.take_backup()
