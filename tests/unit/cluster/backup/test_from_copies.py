@@ -17,7 +17,7 @@ from mailraft.accounts.copy import messages as copied_messages
 from mailraft.accounts.copy.target import CopyTarget
 from mailraft.accounts.queue.entries import EntryRef, build_entry
 from mailraft.accounts.renaming.account import rename_account
-from mailraft.client import DeleteDocument, NewMessage, PutDocument
+from mailraft.client import DeleteDocument, MailboxRole, NewMessage, PutDocument
 from mailraft.cluster.backup.create import create
 from mailraft.cluster.backup.format.store import DirectoryStore
 from mailraft.cluster.backup.restoring.from_copies import restore_from_copy
@@ -25,6 +25,7 @@ from mailraft.cluster.ops.recovery import ForcedRecovery
 from mailraft.cluster.process import compose
 from mailraft.node.cold.access import ColdOptions
 from mailraft.node.common.interfaces import Configuration, replica_id
+from mailraft.node.consensus.settings import RaftSettings
 from mailraft.node.engine.errors import StoreLockedError
 from mailraft.node.engine.store import NodeStore
 from mailraft.wire import errors, feature_levels
@@ -35,6 +36,8 @@ from splitting import MIDDLE, ManualSplit, choose_names
 
 pytestmark = pytest.mark.slow
 
+QUICK_ELECTIONS = RaftSettings(heartbeat_s=0.01).scale_timeouts(0.1)
+
 NODE_SETTINGS = """
 node = 1
 data_dir = "node"
@@ -44,10 +47,16 @@ insecure = true
 """
 
 
+@pytest.fixture(autouse=True)
+def _skip_lease_wait(monkeypatch):
+    """Let the only node lead at once after a restart, because no other one can hold a lease."""
+    monkeypatch.setattr("mailraft.node.server.read_promise_bound_s", lambda _: 0.0)
+
+
 @pytest.fixture
 async def site(tmp_path):
     """Yield a site on which alice has the message "old"."""
-    async with RecoveredSite(tmp_path) as site:
+    async with RecoveredSite(tmp_path, consensus=QUICK_ELECTIONS) as site:
         await site.client.create_account("alice")
         [site.old_id] = await site.deliver("alice", "old")
         yield site
@@ -256,18 +265,25 @@ async def test_a_delivery_that_the_mta_repeats_is_stored_once(site, tmp_path, ha
 async def test_mail_follows_a_renamed_mailbox_and_avoids_a_recreated_one(site):
     """The newer mailbox may be shared with other people."""
     ids = {}
-    for name in ("Renamed", "Recreated"):
-        ids[name] = (await site.client.create_mailbox("alice", name)).id
+    for name, parent, role in (
+        ("Renamed", "", MailboxRole.NONE),
+        ("Recreated", "", MailboxRole.TRASH),
+        ("Child", "Recreated", MailboxRole.NONE),
+    ):
+        options = {"parent_id": ids.get(parent, ""), "role": role}
+        ids[name] = (await site.client.create_mailbox("alice", name, **options)).id
         await site.client.append("alice", [NewMessage(build_message("survivor"))], ids[name])
     await site.cut()
+    ids["Lost"] = (await site.client.create_mailbox("alice", "Lost", parent_id=ids["Renamed"])).id
     for name, mailbox_id in ids.items():
         await site.client.append("alice", [NewMessage(build_message(name))], mailbox_id)
     old = await site.save()
     await site.recover()
     await site.client.update_mailbox("alice", ids["Renamed"], name="New")
-    await site.client.delete_mailbox("alice", ids["Recreated"], force=True)
+    for name in ("Child", "Recreated"):
+        await site.client.delete_mailbox("alice", ids[name], force=True)
     await site.client.create_mailbox("alice", "Recreated")
-    assert "New: 1 messages\n  Renamed\n" in await site.restore(old, "--all --dry-run")
+    assert "New: 1 messages\n  Renamed\nNew/Lost: 1" in await site.restore(old, "--all --dry-run")
     assert "its lost mail is in 'Recreated (restored)'" in await site.restore(old)
     await site.restore(old)
     assert await site.list_mail("alice") == {
@@ -275,7 +291,12 @@ async def test_mail_follows_a_renamed_mailbox_and_avoids_a_recreated_one(site):
         "New": ["Renamed", "survivor"],
         "Recreated": [],
         "Recreated (restored)": ["Recreated"],
+        "Recreated (restored)/Child": ["Child"],
+        "New/Lost": ["Lost"],
     }
+    # The Trash might expire the restored mail.
+    restored = await site.client.find_mailbox("alice", "Recreated (restored)")
+    assert restored.role == int(MailboxRole.NONE)
 
 
 async def test_an_account_without_a_successor_is_named_and_gets_no_mail(site):
@@ -301,6 +322,10 @@ async def test_an_account_without_a_successor_is_named_and_gets_no_mail(site):
     assert failed == {"alice", "deleted", "reused", "both", "rob"}
     assert "--into anna" in output
     assert "intact" not in output
+    assert "idle" not in output
+    for name, reason in (("both", "it has been created again"), ("rob", "the recovery has lost")):
+        assert f"{name}: 1 messages were not restored, because {reason}" in output
+    assert output.count("--into ACCOUNT") == 4
     await site.restore(old, "reused", status=1)
     assert "not found" in await site.restore(old, "nobody", status=1)
     for name in ("reused", "both"):
@@ -310,9 +335,11 @@ async def test_an_account_without_a_successor_is_named_and_gets_no_mail(site):
     await site.restore(old, "alice --into anna")
     assert await site.list_mail("anna") == {"INBOX": ["lost"]}
     assert "no mail is missing" in await site.restore(old, "alice")
+    await site.restore(old, "reused --into reused")
+    assert "no mail is missing" in await site.restore(old, "reused")
     site.keep(old)
     [found] = await site.check_copies()
-    assert found["missing"].keys() == {"deleted", "reused", "both", "rob"}
+    assert found["missing"].keys() == {"deleted", "both", "rob"}
     assert "restore it with --into" in (await site.run("unsafe drop-copies --dry-run")).stderr
 
 
@@ -404,6 +431,7 @@ async def test_cold_bodies_come_from_the_bucket_or_from_the_cluster(site, tmp_pa
         await cold.move_all()
         assert not cold.list_local_bodies()
     await site.recover()
+    assert (await site.restore(old, "--all --dry-run", status=1)).count("in cold storage") == 1
     output = await site.restore(old, status=1)
     assert "1 messages or accounts could not be restored" in output
     assert "is in cold storage; to read it, add --node-config" in output
@@ -412,6 +440,11 @@ async def test_cold_bodies_come_from_the_bucket_or_from_the_cluster(site, tmp_pa
     settings.write_text(NODE_SETTINGS)
     options = ColdOptions(cold.bucket.url, cold.key_file, open_bucket=lambda: cold.bucket)
     monkeypatch.setattr(compose, "build_cold_options", lambda _: options)
+    with monkeypatch.context() as patch:
+        for name in list(cold.objects):
+            patch.delitem(cold.objects, name)
+        output = await site.restore(old, f"--all --node-config {settings}", status=1)
+        assert "cannot be read" in output
     await site.restore(old, f"--all --node-config {settings}")
     assert await site.list_mail("alice") == {"INBOX": ["lost", "old"], "Work": ["old"]}
 
@@ -474,6 +507,7 @@ async def test_a_recovery_without_divergence_points(site, monkeypatch):
     old = await lose(site, "lost")
     await site.client.expunge_messages("alice", [site.old_id])
     assert "has not recorded which messages survived" in await site.restore(old)
+    assert "has not recorded" not in await site.restore(old)
     assert await site.list_mail("alice") == {"INBOX": ["lost"]}
 
 
@@ -577,7 +611,9 @@ async def test_directories_from_which_nothing_can_be_restored(site, tmp_path):
     witness = replica_id(1, 1, witness=True)
     with site.open_store(tmp_path / "witness") as store:
         store.create_group(1, witness, Configuration(1, (witness,)))
-    assert "is a witness" in await site.restore(tmp_path / "witness", status=1)
+    output = await site.restore(tmp_path / "witness", status=1)
+    assert "is a witness" in output
+    assert "shard 1 must be restored from another node" in output
     site.keep(tmp_path / "witness")
     assert [each["state"] for each in await site.check_copies()] == ["unchecked"]
     assert await site.list_mail("alice") == {"INBOX": ["old"]}

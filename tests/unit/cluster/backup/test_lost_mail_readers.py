@@ -8,18 +8,28 @@ from mailraft.accounts.shares.names import to_grantee
 from mailraft.client import NewMessage
 from mailraft.cluster.backup.create import create
 from mailraft.cluster.backup.format.store import DirectoryStore
+from mailraft.cluster.backup.restoring import old_grantees
 from mailraft.cluster.backup.restoring.shard_state import ShardState
 from mailraft.cluster.backup.shard_map import find_shard
+from mailraft.node.consensus.settings import RaftSettings
 from mailraft.v1.rights_pb2 import Grant
 from recovered_site import RecoveredSite, build_message
 
 pytestmark = pytest.mark.slow
 
+QUICK_ELECTIONS = RaftSettings(heartbeat_s=0.01).scale_timeouts(0.1)
+
+
+@pytest.fixture(autouse=True)
+def _skip_lease_wait(monkeypatch):
+    """Let the only node lead at once after a restart, because no other one can hold a lease."""
+    monkeypatch.setattr("mailraft.node.server.read_promise_bound_s", lambda _: 0.0)
+
 
 @pytest.fixture
 async def site(tmp_path):
     """Yield a site with the accounts alice and pat."""
-    async with RecoveredSite(tmp_path) as site:
+    async with RecoveredSite(tmp_path, consensus=QUICK_ELECTIONS) as site:
         await site.client.create_account("alice")
         site.pat = to_grantee(await site.client.create_account("pat"))
         yield site
@@ -112,6 +122,7 @@ async def test_a_lost_revocation_diverts_what_was_added_to_the_mailbox(site, has
     line = f"restore account alice --before-recovery {await save_source(site, has_backup)}"
     await site.recover()
     await grant(site, later)
+    await grant(site, inbox, "a")  # With this right, pat can grant the right to read again.
     assert "INBOX (restored): 1 messages" in (await site.run(f"{line} --dry-run")).output
     assert "so that is in 'INBOX (restored)'" in (await site.run(line)).output
     assert "appended=0" in (await site.run(line)).output
@@ -126,12 +137,21 @@ async def test_a_lost_revocation_diverts_what_was_added_to_the_mailbox(site, has
     assert (await site.client.get_message("alice", flagged)).keywords == ["$flagged"]
     grants = await site.client.list_rights("alice")
     assert {each.mailbox_id for each in grants} == {inbox, pub, kept, later}
+    substitute = await site.client.find_mailbox("alice", "Pub (restored)")
+    assert substitute.subscribed
+    await site.client.move_messages("alice", [moved], later, source=substitute.id)
+    await site.client.delete_mailbox("alice", substitute.id)
+    await site.run(line)
+    mail = await site.list_mail("alice")
+    assert (mail["Pub"], "Pub (restored)" in mail) == (["flagged"], False)
 
 
 @pytest.mark.parametrize("has_backup", [False, True])
 async def test_a_lost_revocation_for_the_whole_account_must_be_repeated_first(site, has_backup):
     """The account bob is shared only after the recovery, and is restored at once."""
     await site.client.create_account("bob")
+    await site.client.update_account("bob", max_messages=9)
+    await site.run("share grant alice bob")
     await grant(site, "")
     await site.cut()
     await grant(site, "", "")
@@ -142,7 +162,11 @@ async def test_a_lost_revocation_for_the_whole_account_must_be_repeated_first(si
     await grant(site, "", account="bob")
     for accounts in ("alice", "--all"):
         result = await site.run(f"restore account {accounts} --before-recovery {source}", status=1)
+        assert "because pat can read the whole account" in result.output
         assert "mailraft share revoke alice pat" in result.output
+    if has_backup:
+        line = f"restore account alice --before-recovery {source} --mailbox INBOX"
+        assert "LOST_REVOCATION" in (await site.run(line, status=1)).output
     assert await site.list_mail("alice") == {"INBOX": []}
     assert await site.list_mail("bob") == {"INBOX": ["lost"]}
     await site.run("share revoke alice pat")
@@ -150,10 +174,33 @@ async def test_a_lost_revocation_for_the_whole_account_must_be_repeated_first(si
     assert await site.list_mail("alice") == {"INBOX": ["lost"]}
 
 
+async def test_a_grantee_gets_the_lost_mail_that_it_could_read_through_another_grant(site):
+    """Pat reads one mailbox of alice instead of her account, and it is the reverse for bob."""
+    await site.client.create_account("bob")
+    parent = await create_mailbox(site, "Parent")
+    child = await create_mailbox(site, "Child", parent_id=parent)
+    [inbox] = await site.client.list_mailboxes("bob")
+    await grant(site, child)
+    await grant(site, parent)
+    await grant(site, "", account="bob")
+    await site.cut()
+    await grant(site, child, "")
+    await grant(site, "")
+    await append(site, child, "lost")
+    await grant(site, "", "", account="bob")
+    await grant(site, inbox.id, account="bob")
+    await site.deliver("bob", "lost")
+    old = await site.save()
+    await site.recover()
+    await site.restore(old)
+    assert await site.list_mail("alice") == {"INBOX": [], "Parent": [], "Parent/Child": ["lost"]}
+    assert await site.list_mail("bob") == {"INBOX": ["lost"]}
+
+
 @pytest.fixture
 async def shared_site(tmp_path):
     """Yield a site of three shards, where alice shares one folder with each grantee."""
-    async with RecoveredSite(tmp_path, shards=3) as site:
+    async with RecoveredSite(tmp_path, shards=3, consensus=QUICK_ELECTIONS) as site:
         for name in ("alice", "pat", "kim", "lee", "sam"):
             await site.client.create_account(name)
         members = {
@@ -176,15 +223,17 @@ async def shared_site(tmp_path):
 
 @pytest.mark.parametrize("has_backup", [False, True])
 async def test_a_lost_removal_or_deletion_of_a_reader_counts_as_a_revocation(
-    shared_site, has_backup
+    shared_site, has_backup, monkeypatch
 ):
     """A member who joins after the recovery, or in the lost changes, diverts nothing."""
     site = shared_site
+    monkeypatch.setattr(old_grantees, "OPEN_SHARDS_MAX", 1)
     await site.cut()
     await site.run("group remove left pat")
     await site.run("group add more sam")
     await site.client.delete_account("$group:gone", force=True)
     await site.client.delete_account("lee", force=True)
+    await site.client.create_account("lee")
     for mailbox_id in site.folders.values():
         await append(site, mailbox_id, "lost")
     line = f"restore account alice --before-recovery {await save_source(site, has_backup)}"
@@ -225,7 +274,10 @@ async def test_a_group_that_reads_the_whole_account_needs_its_removals_first(sha
     await site.deliver("alice", "lost")
     old = await site.save()
     await site.recover()
-    assert "removed pat from group:left" in await site.restore(old, status=1)
+    await site.run("share grant alice sam")
+    output = await site.restore(old, status=1)
+    assert "because group:left can read the whole account" in output
+    assert "removed pat from group:left" in output
     assert not any((await site.list_mail("alice")).values())
     await site.run("group remove left pat")
     await site.restore(old)
@@ -277,4 +329,5 @@ async def test_the_grants_of_another_account_cause_a_note(site):
     await site.client.create_account("bob")
     await grant(site, "", account="bob")
     assert "bob shares mailboxes" in await site.restore(old, "alice --into bob")
+    assert "bob shares mailboxes" not in await site.restore(old, "alice --into bob")
     assert await site.list_mail("bob") == {"INBOX": ["lost"]}
