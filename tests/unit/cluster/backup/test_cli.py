@@ -12,9 +12,10 @@ from typer.testing import CliRunner, Result
 
 from backed_up_shard import CLUSTER, GROUP, START_MS, BackedUpShard
 from mailraft.cluster.backup.format.archive import ArchivePosition, LogArchive
+from mailraft.cluster.backup.format.envelope import DamagedBackupError
 from mailraft.cluster.backup.format.manifest import list_backups
 from mailraft.cluster.backup.format.store import DirectoryStore
-from mailraft.cluster.backup.restoring.restore import read_settings
+from mailraft.cluster.backup.restoring.restore import read_revocations, read_settings
 from mailraft.cluster.cli import app
 from mailraft.cluster.cli.backup.restore import parse_time_ms
 
@@ -116,7 +117,7 @@ def test_cluster_settings_come_from_the_selected_backup(directory: Path) -> None
     for name, begun_ms, settings in (("b-3", 3_000, wanted), ("b-4", 4_000, {})):
         later = replace(base, id=name, began_ms=begun_ms, settings=settings)
         store.put(later.name, later.encode())
-    reported = read_settings(store, CLUSTER, at_ms=3_500)
+    reported = read_settings(store, CLUSTER, at_ms=3_000)
     assert reported is not None
     assert (reported.replicas_per_shard, reported.undelete_window_ms, reported.etag) == (
         5,
@@ -124,5 +125,14 @@ def test_cluster_settings_come_from_the_selected_backup(directory: Path) -> None
         "",
     )
     assert read_settings(store, CLUSTER, backup="b-3") == reported
-    assert read_settings(store, CLUSTER, backup="b-4") is None
     assert read_settings(store, CLUSTER, at_ms=10) is None
+    assert read_revocations(store, CLUSTER) == []
+    revoked = base.cluster_map | {"revocations": [{"serial": "1f", "ofLater": True}]}
+    later = replace(base, id="b-5", began_ms=5_000, settings=wanted, cluster_map=revoked)
+    store.put(later.name, later.encode())
+    assert read_settings(store, CLUSTER) == reported
+    assert read_settings(store, CLUSTER, backup="b-4") is None
+    assert [each.serial for each in read_revocations(store, CLUSTER)] == ["1f"]
+    store.put(later.name, b"damaged")
+    with pytest.raises(DamagedBackupError):
+        read_settings(store, CLUSTER, backup="b-5")

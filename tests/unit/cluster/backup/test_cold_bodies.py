@@ -5,7 +5,10 @@ from __future__ import annotations
 import asyncio
 import json
 import re
+import time
 from collections.abc import AsyncIterator
+from contextlib import nullcontext
+from copy import deepcopy
 from functools import partial
 from itertools import cycle
 from pathlib import Path
@@ -24,8 +27,9 @@ from mailraft.cluster.backup.create import create
 from mailraft.cluster.backup.format.manifest import list_backups
 from mailraft.cluster.backup.format.store import DirectoryStore
 from mailraft.cluster.backup.node_client import BackupNodeClient
+from mailraft.cluster.backup.restoring import cold_messages
 from mailraft.cluster.backup.restoring.account import read_account
-from mailraft.cluster.backup.restoring.cold_messages import ColdMoveError
+from mailraft.cluster.backup.restoring.cold_messages import ColdMessageMover, ColdMoveError
 from mailraft.cluster.backup.restoring.replay import reconstruct_shard
 from mailraft.cluster.backup.restoring.restore import (
     RestoreTarget,
@@ -303,16 +307,33 @@ async def test_no_command_takes_an_incomplete_backup_for_a_complete_one(
 
 
 async def test_a_restore_in_place_repairs_cold_bodies(
-    cluster: ColdCluster, nodes: BackupNodeClient, store: DirectoryStore
+    cluster: ColdCluster,
+    nodes: BackupNodeClient,
+    store: DirectoryStore,
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """The messages of a lost pack are readable again, and none is appended."""
     await store_cold_messages(cluster, OLD[:3])
-    await create(nodes, store)
-    del cluster.objects[cluster.list_packs()[0].name]
+    [chunk] = (await create(nodes, store)).shards[0].body_chunks
     mail = cluster.mail
     target = RestoreTarget(mail, nodes)
-    result = await restore_account(store, cluster.map.cluster_id, target, "alice")
-    assert (result.repaired, result.appended) == (3, 0)
+    restore = partial(restore_account, store, cluster.map.cluster_id, target, "alice")
+    with monkeypatch.context() as patch:
+        patch.setattr(mail, "fetch_body", AsyncMock())  # A real download would fill the cache.
+        assert (await restore()).repaired == 0
+        outage = AsyncMock(side_effect=errors.ColdStorageUnavailableError("down"))
+        patch.setattr(mail, "fetch_body", outage)
+        result = await restore()
+    [note] = result.notes
+    assert ("were not checked" in note, result.repaired, outage.await_count) == (True, 0, 1)
+    del cluster.objects[cluster.list_packs()[0].name]
+    saved = store.get(chunk.name)
+    store.delete(chunk.name)
+    result = await restore()
+    assert (result.repaired, len(result.damaged)) == (0, 3)
+    store.put(chunk.name, saved)
+    result = await restore()
+    assert (result.repaired, result.appended, result.damaged) == (3, 0, [])
     raws = [await mail.fetch_body("alice", each.id) async for each in mail.iter_messages("alice")]
     assert sorted(raws) == sorted(OLD[:3])
 
@@ -390,3 +411,42 @@ async def test_a_cluster_restore_moves_cold_bodies_pack_by_pack(
         await new.drop_local_copies()
         assert len(new.list_local_bodies()) == len(RECENT)
         assert await fetch_messages(new.mail) == sorted(old + RECENT)
+
+
+@pytest.mark.parametrize(
+    ("split_age_s", "failures", "moved"),
+    [
+        (0, [errors.UnavailableError("splitting")] * 19, 3),
+        (0, [errors.UnavailableError("splitting")] * 20, 0),
+        (0, [errors.DataLossError("final")], 0),
+        (86_400, [errors.UnavailableError("down")], 0),
+    ],
+)
+async def test_a_move_is_repeated_only_during_a_split(
+    cluster: ColdCluster,
+    nodes: BackupNodeClient,
+    store: DirectoryStore,
+    monkeypatch: pytest.MonkeyPatch,
+    split_age_s: int,
+    failures: list[Exception],
+    moved: int,
+) -> None:
+    """No request exceeds the number of messages that a leader accepts."""
+    monkeypatch.setattr(cold_messages, "MOVED_MESSAGES_MAX", 2)
+    await store_cold_messages(cluster, OLD[:3])
+    await create(nodes, store)
+    origin = {"parent_shard": SHARD, "split_time_ms": int(time.time() - split_age_s) * 1000}
+    client = AsyncMock(move_messages=AsyncMock(side_effect=[*failures, 2, 1]))
+    client.nodes.map = deepcopy(cluster.map)
+    client.nodes.map.shards.add(id=2, origin=origin)
+    mover = ColdMessageMover(client, PACK_BYTES)
+    with (
+        reconstruct_shard(store, cluster.map.cluster_id, SHARD, None) as shard,
+        nullcontext() if moved else pytest.raises(ColdMoveError),
+    ):
+        account = read_account(shard, "alice")
+        await mover.add(SHARD, account, [(each, f"M{each.message}") for each in account.messages])
+        await mover.flush()
+        requests = [each.args[1] for each in client.move_messages.await_args_list[-2:]]
+        assert requests == [{"alice": [1, 2]}, {"alice": [3]}]
+    assert mover.moved == moved

@@ -6,7 +6,9 @@ import errno
 import os
 import random
 from functools import partial
+from unittest import mock
 
+import grpc
 import pytest
 
 from damage_sweep import BackedUpSite, append, read_mail, run_target
@@ -19,6 +21,7 @@ from mailraft.cluster.backup.format.forced_marks import describe_abandoned, writ
 from mailraft.cluster.backup.format.manifest import format_head_name
 from mailraft.cluster.backup.format.store import DirectoryStore
 from mailraft.cluster.backup.prune import prune
+from mailraft.cluster.backup.restoring.lost_bodies import PROBE_S_MAX
 from mailraft.cluster.backup.restoring.recovery import restore_lost_mail
 from mailraft.cluster.backup.restoring.restore import (
     UNFINISHED_ATTRIBUTE,
@@ -70,8 +73,13 @@ async def test_mail_is_kept_if_the_end_of_the_archive_is_unknown(site):
     await append(site.client, "alice", b"second")
     assert (await site.restore("alice", dry_run=True)).expunged == 1
     site.store.delete(format_head_name(site.cluster_id))
-    assert (await site.restore("alice")).kept == 1
+    result = await site.restore("alice")
+    [note] = result.notes
+    assert (result.kept, "the head file of the archive is lost" in note) == (1, True)
+    for options in ({"keep_new": True}, {"mailbox": "INBOX"}, {"into": "alice"}):
+        assert (await site.restore("alice", **options)).notes == []
     assert (await site.restore("alice", at_ms=at_ms)).expunged == 1
+    assert (await site.restore("alice")).notes == []
 
 
 async def test_a_full_store_can_be_pruned(site, monkeypatch):
@@ -150,6 +158,8 @@ async def test_every_restore_names_an_omitted_message(site, tmp_path, kind):
                 (await new.client.get_account("alice")).incarnation
             )
             assert epoch > 0
+            with pytest.raises(ClusterError, match="the backup is from another cluster"):
+                await restore_lost_mail(site.store, site.cluster_id, new)
     elif kind == "before recovery":
         site.target.map.shards[0].configuration_version = FORCED_VERSION
         result = await site.restore("alice", before_recovery=True)
@@ -192,7 +202,10 @@ async def test_a_cluster_restore_reads_all_shards_first(tmp_path, kind):
         result = await restore(accept_partial=True)
         [problem] = [*result.failed, *result.damaged]
         assert chunk.name in problem
+        assert problem.startswith("shard 2: " if kind == "state" else last)
         assert (await read_mail(new.client))[first] == [first.encode()]
+        with pytest.raises(ClusterError, match=chunk.name):
+            await restore(dry_run=True)
 
 
 async def test_lost_bodies_are_repaired_in_place(site):
@@ -220,6 +233,26 @@ async def test_lost_bodies_are_repaired_in_place(site):
     await site.node._repairs.run_round()
     await site.node._scrub.run_pass()
     assert not site.node._repairs.damage
+
+
+async def test_a_body_that_was_not_repaired_is_reported(site, monkeypatch):
+    """The backup has lost it too. A node that cannot check its bodies is named once."""
+    await append(site.client, "alice", random.Random(1).randbytes(600_000))
+    for chunk in (await site.back_up()).shards[0].body_chunks:
+        site.store.delete(chunk.name)
+    engine = site.node._store
+    for key, _ in list(engine.view(1).scan(keys.blob(0, 0), keys.blob(keys.INDEX_END, 0)))[1:]:
+        engine.replace_body(1, *keys.parse_blob(key), b"damaged")
+    result = await site.restore("alice")
+    [problem] = result.damaged
+    assert (result.repaired, problem.startswith("alice, message M2: its body is lost")) == (0, True)
+    error = grpc.aio.AioRpcError(grpc.StatusCode.UNIMPLEMENTED, None, None)
+    refuse = mock.AsyncMock(side_effect=error)
+    monkeypatch.setattr(site.target.nodes, "repair_bodies", refuse)
+    note = "node 1 did not check the bodies of existing messages: it needs an upgrade"
+    assert (await site.restore("alice")).notes == [note]
+    [(_, probe, timeout_s)] = [each.args for each in refuse.await_args_list]
+    assert (probe.messages, timeout_s) == ([], PROBE_S_MAX)
 
 
 @pytest.mark.parametrize("is_revoked", [False, True])
@@ -250,7 +283,8 @@ async def test_a_resumed_restore_returns_no_revoked_password(
     await append(client, "bob", b"new")
     if is_revoked:
         await client.delete_password("bob")
-    await site.restore("bob")
+    assert len((await site.restore("bob")).notes) == is_revoked
+    assert (await client.get_account("bob")).disabled == is_disabled
     names = [each.name for each in await client.list_passwords("bob")]
     assert names == ([] if is_revoked else ["", "phone"])
     assert dict((await client.get_account("bob")).attributes) == attributes
@@ -270,14 +304,24 @@ async def test_a_marker_that_was_set_later_returns_no_password(site):
 
 @pytest.mark.slow
 async def test_errors_after_a_rename_name_the_command_that_works(site):
-    """Both the old and the new name lead to the same suggestion."""
+    """Both names lead to the same suggestion, but no other alias suggests who should get mail."""
+    await site.client.create_account("bob")
     await site.back_up()
     await rename_account(site.client, "alice", "anna")
+    await rename_account(site.client, "bob", "rob")
     for name, reason in (("alice", "ACCOUNT_EXISTS"), ("anna", "NO_ACCOUNT_THEN")):
         with pytest.raises(ClusterError) as raised:
             await site.restore(name)
         assert raised.value.reason == reason
         assert "restore account alice --into anna" in raised.value.hint
+    for targets in (["anna"], ["rob", "anna"], ["nobody"]):
+        await site.client.set_alias("bob", targets)
+        with pytest.raises(ClusterError, match="is now an alias") as raised:
+            await site.restore("bob")
+        assert raised.value.hint.startswith("remove the alias")
+    with pytest.raises(ClusterError) as raised:
+        await site.restore("nobody")
+    assert "restore account OLD --into nobody" in raised.value.hint
 
 
 @pytest.mark.parametrize("names", [None, ["alice", "gone", "reused"]])

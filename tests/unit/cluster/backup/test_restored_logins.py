@@ -8,23 +8,17 @@ from unittest import mock
 import pytest
 
 from backed_up_shard import CLUSTER, START_MS, BackedUpShard
+from damage_sweep import run_target
 from mailraft.accounts.administration.context import AdminContext
 from mailraft.accounts.logins import passwd_file
 from mailraft.accounts.logins.import_state import PasswordImportState
 from mailraft.accounts.logins.importing import AccountImport
 from mailraft.accounts.personal_names import PERSONAL_NAME_ATTRIBUTE, get_personal_name
 from mailraft.cluster.backup.format.store import DirectoryStore
-from mailraft.cluster.backup.node_client import BackupNodeClient
-from mailraft.cluster.backup.restoring.restore import (
-    RestoreTarget,
-    restore_account,
-    restore_cluster,
-)
+from mailraft.cluster.backup.restoring.restore import restore_account, restore_cluster
 from mailraft.internal.v1 import command_pb2
 from mailraft.node.services.convert import to_attribute_records
 from mailraft.wire import errors
-from mailraft.wire.credentials import Insecure
-from three_nodes import run_three_nodes
 
 HASH = "{SSHA}sgbW9fZo06qDRCKMbO0niHiwm6W3byVD"  # The hash of "geheim".
 
@@ -55,12 +49,8 @@ async def test_logins_are_restored(tmp_path: Path) -> None:
         shard.execute(command)
     shard.backup(store, "b-1")
     shard.close()
-    async with (
-        run_three_nodes(tmp_path / "nodes") as cluster,
-        cluster.client() as client,
-        BackupNodeClient(cluster.map, Insecure()) as nodes,
-    ):
-        target = RestoreTarget(client, nodes)
+    async with run_target(tmp_path / "node") as (target, _):
+        client = target.client
         await client.create_account("alice")  # An operator may do this before the restore.
         await client.set_alias("taken", ["carol"])
         await restore_cluster(store, CLUSTER, target)
@@ -75,8 +65,12 @@ async def test_logins_are_restored(tmp_path: Path) -> None:
 
         await client.set_password("alice", HASH)
         await client.delete_password("alice", "phone")
-        await restore_cluster(store, CLUSTER, target)
+        assert (await restore_cluster(store, CLUSTER, target)).notes == []
         assert [each.name for each in await client.list_passwords("alice")] == [""]
+        await client.delete_password("alice")
+        [note] = (await restore_cluster(store, CLUSTER, target)).notes
+        assert note.startswith("alice: 1 passwords in the backup were not restored")
+        assert not await client.list_passwords("alice")
 
         await restore_account(store, CLUSTER, target, "alice", into="eve")
         with pytest.raises(errors.LoginFailedError):
@@ -101,16 +95,12 @@ def back_up_alice(directory: Path, attributes: dict[str, str]) -> DirectoryStore
     return store
 
 
-@pytest.mark.slow
 async def test_a_resumed_cluster_restore_writes_each_password_once(tmp_path: Path) -> None:
     """A resumed restore adds the missing passwords, and a repeated one undoes no revocation."""
     store = back_up_alice(tmp_path, {})
-    async with (
-        run_three_nodes(tmp_path / "nodes") as cluster,
-        cluster.client() as client,
-        BackupNodeClient(cluster.map, Insecure()) as nodes,
-    ):
-        target, set_password = RestoreTarget(client, nodes), client.set_password
+    async with run_target(tmp_path / "node") as (target, _):
+        client = target.client
+        set_password = client.set_password
 
         async def set_main_password(account_id: str, stored: str, *, name: str) -> None:
             if name:
@@ -139,7 +129,6 @@ async def test_a_resumed_cluster_restore_writes_each_password_once(tmp_path: Pat
         assert not await client.list_passwords("alice")
 
 
-@pytest.mark.slow
 async def test_forwarding_is_not_restored_into_another_account(tmp_path: Path) -> None:
     """Forwarding is restored only under the name of the account whose owner chose it."""
     attributes = {
@@ -149,20 +138,15 @@ async def test_forwarding_is_not_restored_into_another_account(tmp_path: Path) -
         "plan": "basic",
     }
     store = back_up_alice(tmp_path, attributes)
-    async with (
-        run_three_nodes(tmp_path / "nodes") as cluster,
-        cluster.client() as client,
-        BackupNodeClient(cluster.map, Insecure()) as nodes,
-    ):
-        target = RestoreTarget(client, nodes)
+    async with run_target(tmp_path / "node") as (target, _):
+        client = target.client
         result = await restore_account(store, CLUSTER, target, "alice", into="bob")
         assert dict((await client.get_account("bob")).attributes) == {"plan": "basic"}
         assert result.notes == ["forwarding is not restored into another account"]
-        await restore_account(store, CLUSTER, target, "alice")
+        assert (await restore_account(store, CLUSTER, target, "alice")).notes == []
         assert dict((await client.get_account("alice")).attributes) == attributes
 
 
-@pytest.mark.slow
 async def test_a_repeated_import_follows_a_cluster_restore(tmp_path: Path) -> None:
     """The passwd-file of a migration does not bring its password into the restored cluster."""
     store, file = back_up_alice(tmp_path, {}), tmp_path / "users"
@@ -177,30 +161,22 @@ async def test_a_repeated_import_follows_a_cluster_restore(tmp_path: Path) -> No
         assert not report.refused + state.save(dry_run=False)
         return report.passwords
 
-    async with run_three_nodes(tmp_path / "lost") as cluster, cluster.client() as client:
-        assert await import_file(client) == 1
-    async with (
-        run_three_nodes(tmp_path / "nodes") as cluster,
-        cluster.client() as client,
-        BackupNodeClient(cluster.map, Insecure()) as nodes,
-    ):
-        await restore_cluster(store, CLUSTER, RestoreTarget(client, nodes))
+    async with run_target(tmp_path / "lost") as (lost, _):
+        assert await import_file(lost.client) == 1
+    async with run_target(tmp_path / "node") as (target, _):
+        client = target.client
+        await restore_cluster(store, CLUSTER, target)
         for name in ("", "phone"):
             await client.delete_password("alice", name)
         assert await import_file(client) == 0
         assert not await client.list_passwords("alice")
 
 
-@pytest.mark.slow
 async def test_the_personal_name_is_restored_only_with_its_account(tmp_path: Path) -> None:
     """The owner of another account must not send mail under that name."""
     store = back_up_alice(tmp_path, {PERSONAL_NAME_ATTRIBUTE: "Alice Adams"})
-    async with (
-        run_three_nodes(tmp_path / "nodes") as cluster,
-        cluster.client() as client,
-        BackupNodeClient(cluster.map, Insecure()) as nodes,
-    ):
-        target = RestoreTarget(client, nodes)
+    async with run_target(tmp_path / "node") as (target, _):
+        client = target.client
         await restore_cluster(store, CLUSTER, target)
         await restore_account(store, CLUSTER, target, "alice", into="eve")
         names = [get_personal_name(await client.get_account(each)) for each in ("alice", "eve")]

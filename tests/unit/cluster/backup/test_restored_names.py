@@ -12,8 +12,9 @@ import pytest
 from imap_gateway import run_single_node
 from mailraft.accounts.addresses.directory import forwarding_targets, with_forwarding
 from mailraft.accounts.addresses.former_names import is_former_name
+from mailraft.accounts.logins import web_documents
 from mailraft.accounts.renaming.account import AccountRename, rename_account
-from mailraft.client import AsyncClient, errors
+from mailraft.client import AsyncClient, PutDocument, errors
 from mailraft.cluster.backup import create
 from mailraft.cluster.backup.format.manifest import list_backups
 from mailraft.cluster.backup.format.store import DirectoryStore
@@ -22,6 +23,8 @@ from mailraft.cluster.backup.restoring.account_writer import find_shard
 from mailraft.cluster.backup.restoring.restore import RestoreTarget, restore_cluster
 from mailraft.cluster.backup.verify import verify
 from mailraft.wire.credentials import Insecure
+from mailraft.wire.name_search import WEB_ACCOUNT
+from mailraft.wire.reserved_attributes import RENAME_COPY
 from three_nodes import ThreeNodes
 
 pytestmark = pytest.mark.slow
@@ -75,11 +78,12 @@ async def test_ignored_targets_are_not_revived(
     await old.delete_account("carl")
     await old.create_account("carl")
     await asyncio.sleep(0.002)  # The next alias needs a later timestamp than the deletion.
-    await old.set_alias("interns", ["carl"])
+    await old.set_alias("interns", ["carl", "carl@example.net"])
 
     notes = await back_up_and_restore(old, new, tmp_path)
     aliases = {each.name: list(each.targets) async for each in new.list_aliases()}
-    assert aliases == {"board": ["anna"], "interns": ["carl"], "partner": ["carl@example.net"]}
+    interns = ["carl", "carl@example.net"]
+    assert aliases == {"board": ["anna"], "interns": interns, "partner": ["carl@example.net"]}
     assert forwarding_targets(await new.get_account("anna")) == ("anna@example.net",)
     assert sorted(each.split(":")[0] for each in notes) == ["anna", "board", "partner", "private"]
 
@@ -112,6 +116,19 @@ async def test_an_unfinished_rename_is_reported(
     await AccountRename(old, "carl", "miller").prepare()
     [note] = await back_up_and_restore(old, new, tmp_path)
     assert note.startswith("miller: this is the unfinished copy that a rename of carl had made")
+    assert RENAME_COPY not in (await new.get_account("miller")).attributes
+
+
+@pytest.mark.parametrize("has_admin", [False, True])
+async def test_the_operator_learns_that_admins_are_not_restored(
+    old: AsyncClient, new: AsyncClient, tmp_path: Path, has_admin: bool
+) -> None:
+    """The account of the web process may also exist without any record of that process."""
+    await old.create_account(WEB_ACCOUNT)
+    if has_admin:
+        await old.write_documents(WEB_ACCOUNT, [PutDocument(web_documents.ADMIN_DOCUMENT)])
+    notes = await back_up_and_restore(old, new, tmp_path)
+    assert [each.startswith("admins and API tokens") for each in notes] == [True] * has_admin
 
 
 async def rename_during_backups(

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 from contextlib import asynccontextmanager
+from unittest import mock
 
 import pytest
 
 from imap_gateway import run_single_node
-from mailraft.client import AsyncClient
+from mailraft.accounts.addresses.rename_intents import CopyMark
+from mailraft.client import AsyncClient, errors
 from mailraft.cluster.backup import create
 from mailraft.cluster.backup.format.store import DirectoryStore
 from mailraft.cluster.backup.node_client import BackupNodeClient
@@ -46,6 +48,7 @@ async def backed_up(tmp_path):
         for each in ("bob", "$sales", "eve"):
             await share(client, "ann", each, path="Work")
         await share(client, "eve", "anyone")
+        await share(client, "bob", "cat", path="")
         await client.delete_account("eve")
         await client.create_account("eve")
         await create.create(old.nodes, store)
@@ -58,7 +61,11 @@ async def test_a_cluster_restore_binds_grants_to_the_new_accounts(backed_up, tmp
     async with run_cluster(tmp_path / "new") as new:
         assert not (await restore_cluster(store, old.map.cluster_id, new)).failed
         visible = [await list_visible(new.client, each) for each in ("bob", "cat", "eve")]
-        assert visible == [{"ann/Work": "lr"}, {"ann/Work": "lr"}, {}]
+        assert visible == [{"ann/Work": "lr"}, {"ann/Work": "lr", "bob/INBOX": "lr"}, {}]
+        assert {each.grantee.name for each in await new.client.list_rights("ann")} == {
+            "bob",
+            "sales",
+        }
         await share(new.client, "ann", "bob", "", "Work")
         await restore_cluster(store, old.map.cluster_id, new)
         assert await list_visible(new.client, "bob") == {}
@@ -74,7 +81,47 @@ async def test_an_account_restore_keeps_the_current_rights(backed_up):
     result = await restore_account(store, old.map.cluster_id, old, "ann")
     assert await client.find_mailbox("ann", "Work/Private")
     visible = [await list_visible(client, each) for each in ("ann", "bob", "cat")]
-    assert visible == [{"cat/INBOX": "lr"}, {}, {"ann/Work": "lr"}]
+    assert visible == [{"cat/INBOX": "lr"}, {}, {"ann/Work": "lr", "bob/INBOX": "lr"}]
     assert "group:sales" in result.notes[-1]
+    assert (await restore_account(store, old.map.cluster_id, old, "ann")).notes == []
+    result = await restore_account(store, old.map.cluster_id, old, "bob", into="copy")
+    assert result.notes[-1].endswith("the account shared with: cat")
     await restore_account(store, old.map.cluster_id, old, "ann", into="copy")
     assert await client.list_rights("copy") == []
+
+
+@pytest.mark.parametrize(
+    ("is_complete", "is_deleted"), [(False, True), (True, False), (True, True)]
+)
+async def test_the_copy_of_a_rename_has_rights_only_if_it_was_in_use(
+    backed_up, tmp_path, is_complete, is_deleted
+):
+    """It then also takes the place of the original as a grantee."""
+    old, store = backed_up
+    mark = CopyMark("bob", (await old.client.get_account("bob")).incarnation, is_complete)
+    await old.client.create_account("rob")
+    await share(old.client, "rob", "anyone")
+    await old.client.update_account(
+        "rob", attributes=mark.to_attribute(), keep_reserved_attributes=False
+    )
+    if is_deleted:
+        await old.client.delete_account("bob")
+    await create.create(old.nodes, store)
+    async with run_cluster(tmp_path / "new") as new:
+        await restore_cluster(store, old.map.cluster_id, new)
+        is_in_use = is_complete and is_deleted
+        assert len(await new.client.list_rights("rob")) == is_in_use
+        assert ("ann/Work" in await list_visible(new.client, "rob")) == is_in_use
+
+
+async def test_rights_that_could_not_be_written_are_reported(backed_up, tmp_path, monkeypatch):
+    """The next run writes them."""
+    old, store = backed_up
+    refuse = mock.AsyncMock(side_effect=errors.LimitReachedError("full"))
+    async with run_cluster(tmp_path / "new") as new:
+        with monkeypatch.context() as patch:
+            patch.setattr(AsyncClient, "set_rights", refuse)
+            failed = (await restore_cluster(store, old.map.cluster_id, new)).failed
+        assert [each.partition(": its")[0] for each in failed] == ["$group:sales", "ann", "bob"]
+        await restore_cluster(store, old.map.cluster_id, new)
+        assert await list_visible(new.client, "bob") == {"ann/Work": "lr"}
