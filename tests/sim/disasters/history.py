@@ -86,6 +86,9 @@ class DisasterHistory:
         self.counts.events[name] += 1
         if not await step(self, rng):
             self.counts.events[name] -= 1
+        # An idle client does not learn of new nodes, so its operator must give it their addresses.
+        if self._client_seeds.isdisjoint(self.cluster.nodes):
+            await self.reconnect()
 
     # ---- the variations of a history with a bucket -----------------------------------------------
 
@@ -115,11 +118,20 @@ class DisasterHistory:
         """Start the cluster and create the accounts."""
         self.cluster = self.create_cluster("a", witness=self.uses_witness, observer=self.model)
         await self.cluster.start()
-        self.client = self.cluster.connect()
+        self._connect()
         for user in USERS:
             create = change_account(user, lambda contents, _: contents)
             await self.run_call(f"{user} is created", create, self.client.create_account, user)
         await self.cluster.wait_until(lambda: self.cluster.is_level, "the first accounts")
+
+    async def reconnect(self) -> None:
+        """Replace the client with one that knows the nodes that exist now."""
+        await self.client.close()
+        self._connect()
+
+    def _connect(self) -> None:
+        self.client = self.cluster.connect()
+        self._client_seeds = set(self.cluster.nodes)
 
     @property
     def accounts(self) -> Accounts:

@@ -105,8 +105,7 @@ async def recover(history: DisasterHistory) -> None:
     history.counts.allowed_losses += len(
         collect_message_numbers(before) - collect_message_numbers(history.accounts)
     )
-    await history.client.close()
-    history.client = cluster.connect()
+    await history.reconnect()
 
 
 def _check_plan(history: DisasterHistory, lost: LostGroup | None, best: LogEnd) -> LogEnd:
