@@ -32,6 +32,7 @@ from mailraft.node.common.interfaces import (
 from mailraft.node.consensus.compaction import CompactionLimits
 from mailraft.node.consensus.messages import ReleaseLog
 from mailraft.node.consensus.settings import RaftSettings
+from mailraft.node.peers.snapshot_sender import OUTAGE_S_MAX
 from mailraft.node.runtime.loop import now_s
 from mailraft.v1 import cluster_pb2
 from mailraft.wire import errors, feature_levels
@@ -175,9 +176,10 @@ class SimulatedCluster:
         *,
         kind: ViolationKind = ViolationKind.STUCK,
         pause_s_max: float = 0.1,
+        extra_s: float = 0.0,
     ) -> None:
         """Wait for something that the nodes must reach by themselves."""
-        deadline_s = now_s() + WAIT_S_MAX
+        deadline_s = now_s() + WAIT_S_MAX + extra_s
         pause_s = 0.005
         while not is_reached():
             if now_s() > deadline_s:
@@ -281,7 +283,11 @@ class SimulatedCluster:
         learner = replica_id(node.number, self._incarnation, witness=witness)
         voters = self.configuration.voters
         await self._change_members(voters, (learner,))
-        await self.wait_until(lambda: node.is_voting and node.log_end[0], "a new replica")
+        # The leader may still be trying to resume a snapshot to the lost node. The real controller
+        # replaces a node only after that has ended, and this one does not wait.
+        await self.wait_until(
+            lambda: node.is_voting and node.log_end[0], "a new replica", extra_s=OUTAGE_S_MAX
+        )
         await self._change_members(tuple(sorted((*voters, learner))), ())
 
     async def _remove_voter(self, number: int) -> None:
