@@ -47,7 +47,11 @@ def compare(
     votes = Counter(digest for replica, digest in at_index.items() if replica in voters)
     reference, count = votes.most_common(1)[0] if votes else (b"", 0)
     certain = count > len(voters) // 2
-    if not certain and len(set(at_index.values())) > 1:
+    distinct = set(at_index.values())
+    if len(distinct) == 1:
+        # An outdated replica may know none of the compared replicas as a voter.
+        [reference] = distinct
+    elif not certain:
         reference = at_index.get(leader, b"")
     agreeing = frozenset(replica for replica, digest in at_index.items() if digest == reference)
     return DigestComparison(index, agreeing, frozenset(at_index) - agreeing, certain)

@@ -75,6 +75,17 @@ def test_learners_do_not_count_towards_a_majority() -> None:
     assert not comparison.is_certain
 
 
+@pytest.mark.parametrize("leader", [0, 1, 4])
+@pytest.mark.parametrize("voters", [(1, 2, 3), (1, 2, 4), (3, 4, 5), ()])
+def test_equal_replicas_agree_whoever_votes(voters, leader) -> None:
+    """An outdated replica may know none of the replicas that it compares as a voter."""
+    comparison = compare({4: [(7, A)], 5: [(7, A)]}, voters=voters, leader=leader)
+    assert comparison is not None
+    assert comparison.agreeing == {4, 5}
+    assert not comparison.differing
+    assert comparison.is_certain == (voters == (3, 4, 5))
+
+
 def test_nothing_to_compare() -> None:
     """If no two replicas report the same index, there is no result and no false alarm."""
     assert compare({1: [(7, A)], 2: [(8, B)]}, voters=(1, 2)) is None
