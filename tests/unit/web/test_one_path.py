@@ -186,6 +186,7 @@ async def test_a_team_has_no_hidden_password(interfaces):
     assert await interfaces.run("share", "create", team) == "accepted"
     assert await interfaces.create_account("import", team) == "warned"
     assert not await interfaces.store.list_passwords(team)
+    assert await interfaces.run("share", "list", team) == "accepted"
     assert await interfaces.run("account", "password", team, "--password-stdin") == "warned"
     assert await interfaces.run("share", "list", team) == "warned"
     page = (await interfaces.admin.get(f"/admin/accounts/edit?name={team}")).text

@@ -15,10 +15,10 @@ from mailraft.accounts.shares.errors import (
 )
 from mailraft.accounts.shares.exported_groups import has_several_domains
 from mailraft.accounts.shares.policy import SharingPolicy
-from mailraft.accounts.shares.records import read_records
+from mailraft.accounts.shares.records import locate_pointer, read_records
 from mailraft.accounts.shares.reports import describe_other_access
 from mailraft.accounts.shares.senders import list_delegated_senders
-from mailraft.client import errors
+from mailraft.client import DeleteDocument, errors
 from mailraft.client.calls import INBOX_ID
 from renamed_site import run_until_killed
 from sharing_steps import POLICY, create_group, list_visible, open_acl, open_shares, share
@@ -152,6 +152,20 @@ async def test_only_old_unused_pointers_are_removed(client, monkeypatch):
     with pytest.raises(TooManyOwnersError):
         await share(client, CAT, "bob")
     assert await list_visible(client, BOB) == READS_INBOX
+
+
+async def test_only_old_unused_subscriptions_are_removed(client, monkeypatch):
+    """The subscriptions that a user has just changed outlive the pointer to their owner."""
+    await share(client, ANN, "bob")
+    session = await open_shares(client, BOB)
+    await session.set_subscribed(await session.find_owner(ANN), "INBOX", False)
+    await share(client, ANN, "bob", "")
+    await client.write_documents(BOB, [DeleteDocument(locate_pointer(ANN))])
+    await session.list_owners(exact=True)
+    assert ANN in (await read_records(client, BOB)).views
+    monkeypatch.setattr(pointers, "UNUSED_AGE_MIN_MS", -60_000)
+    await session.list_owners(exact=True)
+    assert not (await read_records(client, BOB)).views
 
 
 async def test_listings_wait_only_once_for_the_shard_of_anyone(clock, client, monkeypatch):

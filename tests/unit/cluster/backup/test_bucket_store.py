@@ -96,6 +96,8 @@ def suspend_at_each_request(
 def run_race(name: str, shard: BackedUpShard, monkeypatch: pytest.MonkeyPatch) -> list[tuple]:
     """Run a race in which every lease has expired by the time that another process wants it."""
     monkeypatch.setattr(lease, "LEASE_S", -1)
+    # A deletion may take effect only after the backup has verified the chunks of its parent.
+    monkeypatch.setattr("mailraft.cluster.backup.create.find_damage", lambda *_: "")
     if name == "abandoned backup":
         monkeypatch.setattr(bucket, "ABANDONED_AFTER_S", -1)
 
@@ -147,8 +149,6 @@ def test_each_safety_rule_is_needed(
 ) -> None:
     """The races above lose chunks if any one rule of stores/bucket.py is removed."""
     monkeypatch.setattr(BucketStore, attribute, mutant)
-    # A deletion may take effect only after the backup has verified the chunks of its parent.
-    monkeypatch.setattr("mailraft.cluster.backup.create.find_damage", lambda *_: "")
     assert any(missing for _, _, missing in run_race(race, shard, monkeypatch))
 
 

@@ -21,8 +21,9 @@ from mailraft.cluster.backup.coverage import (
 )
 from mailraft.cluster.backup.format import chunks
 from mailraft.cluster.backup.format.archive import LogArchive, list_segment_names
-from mailraft.cluster.backup.format.catalog import record_backups, record_prune
+from mailraft.cluster.backup.format.catalog import CatalogEntry, record_backups, record_prune
 from mailraft.cluster.backup.format.envelope import DamagedBackupError
+from mailraft.cluster.backup.format.history import HistoryPosition
 from mailraft.cluster.backup.format.manifest import format_head_name
 from mailraft.cluster.backup.format.store import DirectoryStore, NotStoredError
 from mailraft.cluster.backup.inventory import StoreInventory
@@ -141,6 +142,15 @@ def test_a_missing_newest_manifest_is_missed_even_after_a_prune(shard):
         shard.count_restored()
     shard.archive(shard.log, shard.index - 1, shard.index, 15)
     assert shard.count_restored() == 1
+
+
+def test_a_backup_with_a_new_shard_is_ahead():
+    """A split adds a shard, whose mail the earlier backup lacks in that form."""
+    position = HistoryPosition(0, 5)
+    earlier = CatalogEntry(10, {1: position})
+    later = CatalogEntry(20, {1: position, 2: position})
+    assert later.is_ahead_of(earlier)
+    assert not earlier.is_ahead_of(later)
 
 
 @pytest.mark.parametrize("kind", ["state", "body_chunks"])

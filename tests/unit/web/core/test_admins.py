@@ -93,6 +93,8 @@ async def test_new_recovery_codes_replace_the_old_ones(site, name):
     visitor = await site.log_in(name)
     assert (await visitor.post("/login/code", code=admin.recovery_codes[1])).status == 403
     assert (await visitor.post("/login/code", code=new[0], next="/who")).location == "/who"
+    later = await site.log_in(name)
+    assert (await later.post("/login/code", code=new[1], next="/who")).location == "/who"
 
 
 async def test_changes_of_an_admin_apply_to_open_sessions(site, name):
