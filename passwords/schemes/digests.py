@@ -76,7 +76,8 @@ def parse(scheme: str, encoding: str, data: str) -> Verifier:
     if len(expected) < digest.size_bytes or bool(salt) != digest.salted:
         raise ValueError(f"invalid {scheme} hash: unexpected length of {len(raw)} bytes")
     # Hexadecimal digits are also valid base64, but they then decode to another digest.
-    is_mislabelled = digest.salted and not encoding and set(data) <= set(string.hexdigits)
+    fits_hex = len(data) > 2 * digest.size_bytes and set(data) <= set(string.hexdigits)
+    is_mislabelled = digest.salted and not encoding and fits_hex
     return Verifier(
         lambda password: hmac.compare_digest(digest.compute(password + salt), expected),
         in_level_3=digest.in_level_3 and not detected,
