@@ -66,6 +66,8 @@ def count_learners_as_replicas(patch: Patch) -> None:
     """Make placement count a leftover learner as a replica, so that it removes a voter."""
     every = lambda shard: tuple(each.node_id for each in shard.replicas)  # noqa: E731
     patch.setattr(node_jobs, "_get_voter_nodes", every)
+    # The move would otherwise notice from the leader's report that no voter is surplus.
+    patch.setattr(moves, "_has_surplus_voter", lambda *_: True)
 
 
 def plan_from_old_jobs(patch: Patch) -> None:
