@@ -23,7 +23,7 @@ from typing import BinaryIO, Final
 from mailraft.common import file_status
 from mailraft.node.engine import keys
 from mailraft.node.engine.errors import FileDamagedError
-from mailraft.node.engine.files import manifest, restoration
+from mailraft.node.engine.files import blob_records, manifest, restoration
 from mailraft.node.engine.files.repair_counts import RepairKind, count_repair
 from mailraft.node.engine.files.watermark import sync_path
 from mailraft.node.engine.store import NodeStore
@@ -33,6 +33,7 @@ log = logging.getLogger(__name__)
 _DESCRIPTORS: Final = Path("/proc/self/fd")
 _DELETED: Final = " (deleted)"
 _OLDEST_LOG: Final = "rocksdb.min-log-number-to-keep"
+_BLOB_FRAME_BYTES: Final = blob_records.HEADER_BYTES + blob_records.FOOTER_BYTES
 _LOG = re.compile(r"\d+\.log")
 
 
@@ -155,12 +156,17 @@ class DeletedFiles:
             return {each.name: each.inode() for each in entries}
 
     def _list_immutable(self) -> set[str]:
-        names: set[str] = set()
+        return set(self._measure_immutable())
+
+    def _measure_immutable(self) -> dict[str, int]:
+        """Return the size that RocksDB has recorded for each table and blob file."""
+        sizes: dict[str, int] = {}
         for family in keys.COLUMN_FAMILIES:
             layout = self._store.read_layout(family)
-            names.update(each.name for each in layout.tables)
-            names.update(each.name for each in layout.blob_files)
-        return names
+            sizes.update((each.name, each.size_bytes) for each in layout.tables)
+            for each in layout.blob_files:
+                sizes[each.name] = _BLOB_FRAME_BYTES + each.live_bytes + each.garbage_bytes
+        return sizes
 
     def _list_open(self) -> set[str]:
         database = self._database.resolve()
@@ -179,11 +185,18 @@ class DeletedFiles:
                 file = link.open("rb")
                 # Another thread may have closed the descriptor and used its number again.
                 is_same = _read_target(_DESCRIPTORS / str(file.fileno())) == target
-                is_moved = os.fstat(file.fileno()).st_ino == self._inodes.get(name)
-                if is_same and (target == path or is_moved):
+                if is_same and (target == path or self._is_moved(name, file)):
                     return file
                 file.close()
         return None
+
+    def _is_moved(self, name: str, file: BinaryIO) -> bool:
+        """Return whether an open file is the one that had this name in the database."""
+        status = os.fstat(file.fileno())
+        if status.st_ino != self._inodes.get(name):
+            return False
+        # The file system gives the inode number of a deleted file to the next new one.
+        return self._measure_immutable().get(name) in (None, status.st_size)
 
 
 def _list_descriptors() -> Iterator[tuple[Path, Path]]:

@@ -37,11 +37,18 @@ def count_descriptors(path):
     return [each.resolve() for each in Path("/proc/self/fd").iterdir()].count(path.resolve())
 
 
-def test_only_an_open_file_can_be_saved(node, deleted):
+@pytest.mark.parametrize("reuses_inode", [False, True])
+def test_only_an_open_file_can_be_saved(node, deleted, reuses_inode):
     """A file with the same name in another directory is no copy of it."""
     assert deleted.save(node.blob_file.name)
-    node.blob_file.unlink()
-    with (node.directory / node.blob_file.name).open("wb"):
+    namesake = node.directory / node.blob_file.name
+    if reuses_inode:
+        node.blob_file.rename(namesake)
+        namesake.write_bytes(b"the contents of another file")
+    else:
+        shutil.copy(node.blob_file, namesake)
+        node.blob_file.unlink()
+    with namesake.open("rb"):
         assert not deleted.save(node.blob_file.name)
     assert not node.blob_file.exists()
     assert deleted.list_missing(is_thorough=True) == [node.blob_file.name]
