@@ -187,7 +187,11 @@ def end_faults(world: World, plan: HistoryPlan, operator: WitnessOperator | None
         world.start(number)
         world.resume(number)
     if operator is not None:
-        world.run_until(lambda: operator.is_idle, HEAL_TIME_S, "the operator's last job finishes")
+        world.run_until(
+            lambda: operator.is_idle and not operator.pending_failovers,
+            HEAL_TIME_S,
+            "the operator's last job finishes",
+        )
 
 
 def _check_progress(world: World, clients: SimClients) -> None:

@@ -84,6 +84,7 @@ class WitnessOperator:
     def __init__(self, world: World, *, from_s: float, stop_s: float) -> None:
         self.jobs: Counter[str] = Counter()
         self.is_idle = True
+        self.pending_failovers = 0  # Other jobs may begin meanwhile.
         self._world, self._stop_s, self._next_job_s = world, stop_s, from_s
         self._rng = Random(f"operator {world.seed}")
         self._committed = dict.fromkeys(world.groups, world.initial_configuration)
@@ -168,13 +169,18 @@ class WitnessOperator:
             [each for each, witness in self._wanted.items() if not witness and each != leader]
         )
         world.stop(lagging)
+        self.pending_failovers += 1
+
+        def restart(number: int) -> None:
+            world.start(number)
+            self.pending_failovers -= 1
 
         def fail_over() -> None:
             failed = world.leader(1) or lagging
             world.crash(failed, unnoticed=self._rng.random() < 0.5)
             world.crash(lagging)  # The entries that wait in its socket are lost.
             world.start(lagging)
-            world.after(self._rng.uniform(1.0, 3.0), lambda: world.start(failed))
+            world.after(self._rng.uniform(1.0, 3.0), lambda: restart(failed))
 
         world.after(self._rng.uniform(*RETURN_S), fail_over)
 
