@@ -152,6 +152,8 @@ class ReadIndexTracker:
             self._reject_readers()
             self._retry_forwarded()
             return
+        if self._forwarded:
+            self._adopt_forwarded()
         if self._round is not None:
             self._finish_round(self._round)
         if self._round is None and self._readers and self._has_committed_in_term():
@@ -236,6 +238,15 @@ class ReadIndexTracker:
         self._readers = []
         for reader in readers:
             self._reply_to_reader(reader, 0)
+
+    def _adopt_forwarded(self) -> None:
+        """Take over the requests that this leader has sent to its predecessor.
+
+        A sole voter is elected within one step, so no step without a leader has rejected them.
+        """
+        for forwarded in self._forwarded.values():
+            self._readers.append(_WaitingReader(self._raft.replica, forwarded.token))
+        self._forwarded.clear()
 
     def _retry_forwarded(self) -> None:
         for request, forwarded in list(self._forwarded.items()):

@@ -5,7 +5,7 @@ from __future__ import annotations
 from tests.sim.scenarios import expect
 from tests.sim.scene import GROUP, Scene
 
-from mailraft.node.consensus.messages import ChangeRejected
+from mailraft.node.consensus.messages import ChangeRejected, ReadReady
 
 
 def _scene_with_leader(voters: int, *, spares: int = 0) -> Scene:
@@ -305,6 +305,24 @@ def new_voter_wins_with_a_stale_voter() -> Scene:
     return scene
 
 
+def sole_voter_answers_its_forwarded_reads() -> Scene:
+    """A follower that becomes the only voter is elected within one step, without a candidacy."""
+    scene = _scene_with_leader(2)
+    scene.change(1, (2,))
+    scene.deliver(1, 2)
+    token = scene.read(2)
+    scene.drop(1)
+    expect(scene.voters(2) == [2], "progress: a change takes effect when it is appended")
+    scene.campaign(2)
+    scene.run_for(0.3, 2)
+    expect(scene.status(2).leading, "progress: the only voter leads")
+    expect(
+        [type(outcome) for outcome in scene.outcomes.get(token, ())] == [ReadReady],
+        "progress: a read that was forwarded to the former leader is answered",
+    )
+    return scene
+
+
 def removed_node_disturbs_nobody() -> Scene:
     """A node that does not know of its removal cannot disrupt the group (thesis section 4.2.3)."""
     scene = _scene_with_leader(3)
@@ -333,5 +351,6 @@ MEMBERSHIP_SCENARIOS = (
     leader_removes_itself,
     leader_being_removed_still_campaigns,
     new_voter_wins_with_a_stale_voter,
+    sole_voter_answers_its_forwarded_reads,
     removed_node_disturbs_nobody,
 )
