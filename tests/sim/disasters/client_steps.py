@@ -144,7 +144,8 @@ async def rename_mailbox(history: DisasterHistory, rng: Random) -> bool:
     """Rename a random mailbox other than INBOX."""
     account = history.choose_account(rng)
     numbers = history.model.readings[account].mailboxes
-    mailboxes = sorted(numbers.keys() - {INBOX})
+    # A restore can match twins only by their path, and the model cannot hold both of them.
+    mailboxes = sorted(numbers.keys() - {INBOX} - history.model.twin_mailboxes)
     if not mailboxes:
         return False
     mailbox = rng.choice(mailboxes)

@@ -98,10 +98,12 @@ async def recover(history: DisasterHistory) -> None:
         )
         history.counts.details["forced recoveries from a quarantine"] += bool(lost.survivor.copy)
         before = history.accounts
+        readings = history.model.readings
         history.backups.on_forced(history.timeline.histories[-1], first_index(lost.generation))
         history.model.forced_log_end = chosen
         await recovery.force(lost)
     await cluster.settle()
+    history.model.record_twins(readings)
     history.counts.allowed_losses += len(
         collect_message_numbers(before) - collect_message_numbers(history.accounts)
     )

@@ -6,7 +6,7 @@ restore or a rename are checked after that operation has finished.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Any, NamedTuple
@@ -54,6 +54,8 @@ class ShardModel(ClusterObserver):
         self.readings: dict[str, AccountReading] = {}  # These are from the newest state.
         self.calls: dict[bytes, ClientCall] = {}  # The keys are request IDs.
         self.forced_log_end: LogEnd = 0, 0  # The next forced recovery continues from this log.
+        # A lost and a surviving attempt of one call have created each of these with different IDs.
+        self.twin_mailboxes: set[str] = set()
         self._is_open: Callable[[str], bool] | None = None
         self._log: dict[LogEnd, _LoggedEntry] = {}  # This has the entries of all leaders.
         self._names: dict[tuple[Any, ...], object] = {}
@@ -66,6 +68,13 @@ class ShardModel(ClusterObserver):
             yield
         finally:
             self._is_open = None
+
+    def record_twins(self, lost: Mapping[str, AccountReading]) -> None:
+        """Record the mailboxes that had another ID before a forced recovery."""
+        for account in lost.keys() & self.readings.keys():
+            for mailbox, number in self.readings[account].mailboxes.items():
+                if lost[account].mailboxes.get(mailbox, number) != number:
+                    self.twin_mailboxes.add(mailbox)
 
     # ---- the log ---------------------------------------------------------------------------------
 
