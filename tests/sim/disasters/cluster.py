@@ -283,10 +283,12 @@ class SimulatedCluster:
         learner = replica_id(node.number, self._incarnation, witness=witness)
         voters = self.configuration.voters
         await self._change_members(voters, (learner,))
-        # The leader may still be trying to resume a snapshot to the lost node. The real controller
+        # The leader may still be trying to resume a snapshot to a lost voter. The real controller
         # replaces a node only after that has ended, and this one does not wait.
+        has_lost_voter = len(self.members()) < len(voters)
+        extra_s = OUTAGE_S_MAX if has_lost_voter else 0.0
         await self.wait_until(
-            lambda: node.is_voting and node.log_end[0], "a new replica", extra_s=OUTAGE_S_MAX
+            lambda: node.is_voting and node.log_end[0], "a new replica", extra_s=extra_s
         )
         await self._change_members(tuple(sorted((*voters, learner))), ())
 
