@@ -207,6 +207,8 @@ SHARE_POINTERS = 8
 TARGET_POINTERS = 8
 # A forced recovery records how much of each account has survived it.
 DIVERGENCE_POINTS = 8
+# The cluster map shows an unfinished restore, which can install the shards of a backup.
+CLUSTER_RESTORE = 10
 
 # A node sends its feature level under this key in the response to a Hello.
 _METADATA_KEY = "mailraft-feature-level"
@@ -335,6 +337,14 @@ GATED: Mapping[str, int] = MappingProxyType(
         "mailraft.internal.v1.MetaCommand.set_node_weight": NODE_WEIGHTS,
         "mailraft.internal.v1.MetaCommand.register_node": NODE_REGISTRATION,
         "mailraft.internal.v1.SeedService.JoinCluster": NODE_REGISTRATION,
+        "mailraft.v1.ClusterMap.restore": CLUSTER_RESTORE,
+        "mailraft.internal.v1.MetaCommand.change_restore": CLUSTER_RESTORE,
+        "mailraft.internal.v1.MetaHeadRecord.restore": CLUSTER_RESTORE,
+        "mailraft.internal.v1.MetaHeadRecord.installed_fingerprint": CLUSTER_RESTORE,
+        "mailraft.internal.v1.RestoreService.GetRestore": CLUSTER_RESTORE,
+        "mailraft.internal.v1.RestoreService.ChangeRestore": CLUSTER_RESTORE,
+        "mailraft.internal.v1.InstallService.MeasureSpace": CLUSTER_RESTORE,
+        "mailraft.internal.v1.InstallService.InstallShard": CLUSTER_RESTORE,
         "mailraft.v1.Node.registration_id": NODE_REGISTRATION,
         "mailraft.v1.ClusterMap.revocations": CERTIFICATE_REVOCATION,
         "mailraft.internal.v1.MetaCommand.revoke_certificates": CERTIFICATE_REVOCATION,

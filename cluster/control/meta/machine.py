@@ -4,7 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
-from mailraft.cluster.control.meta import jobs, levels, nodes, revocations, settings, splits
+from mailraft.cluster.control.meta import (
+    jobs,
+    levels,
+    nodes,
+    restores,
+    revocations,
+    settings,
+    splits,
+)
 from mailraft.internal.v1 import meta_pb2, record_pb2
 from mailraft.node.common.interfaces import (
     META_GROUP,
@@ -236,4 +244,5 @@ _ACTIONS: dict[str, CommandHandler] = {
     "enable_level": levels.enable,
     "revoke_certificates": revocations.revoke,
     "unrevoke_certificates": revocations.unrevoke,
+    "change_restore": restores.change,
 }

@@ -90,6 +90,7 @@ def build_cluster_map(view: View) -> cluster_pb2.ClusterMap | None:
         policy=build_level_policy(head),
         feature_level=head.feature_level,
         revocations=head.revocations,
+        restore=head.restore if head.HasField("restore") else None,
     )
 
 

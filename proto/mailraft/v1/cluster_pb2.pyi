@@ -138,6 +138,7 @@ class ClusterMap(_message.Message):
     POLICY_FIELD_NUMBER: _builtins.int
     FEATURE_LEVEL_FIELD_NUMBER: _builtins.int
     REVOCATIONS_FIELD_NUMBER: _builtins.int
+    RESTORE_FIELD_NUMBER: _builtins.int
     cluster_id: _builtins.str
     """The unique ID of the cluster. A client that sees a different ID has connected to the wrong
     cluster.
@@ -178,6 +179,12 @@ class ClusterMap(_message.Message):
         level 7.
         """
 
+    @_builtins.property
+    def restore(self) -> Global___ClusterRestore:
+        """Set from the start of `mailraft restore cluster` until it has finished. Requires feature level
+        10.
+        """
+
     def __init__(
         self,
         *,
@@ -191,14 +198,67 @@ class ClusterMap(_message.Message):
         policy: Global___LevelPolicy | None = ...,
         feature_level: _builtins.int = ...,
         revocations: _abc.Iterable[Global___Revocation] | None = ...,
+        restore: Global___ClusterRestore | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["meta", b"meta", "policy", b"policy"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["meta", b"meta", "policy", b"policy", "restore", b"restore"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "epoch", b"epoch", "feature_level", b"feature_level", "meta", b"meta", "nodes", b"nodes", "policy", b"policy", "revocations", b"revocations", "shards", b"shards", "slot_count", b"slot_count", "slots", b"slots"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "epoch", b"epoch", "feature_level", b"feature_level", "meta", b"meta", "nodes", b"nodes", "policy", b"policy", "restore", b"restore", "revocations", b"revocations", "shards", b"shards", "slot_count", b"slot_count", "slots", b"slots"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___ClusterMap: _TypeAlias = ClusterMap  # noqa: Y015
+
+@_typing.final
+class ClusterRestore(_message.Message):
+    """An unfinished restore of another cluster into this one. A name that is unknown meanwhile may
+    exist afterwards, so gateways defer mail.
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SOURCE_CLUSTER_ID_FIELD_NUMBER: _builtins.int
+    START_TIME_MS_FIELD_NUMBER: _builtins.int
+    AT_TIME_MS_FIELD_NUMBER: _builtins.int
+    BACKUP_ID_FIELD_NUMBER: _builtins.int
+    ATTEMPT_FIELD_NUMBER: _builtins.int
+    INSTALLS_SHARDS_FIELD_NUMBER: _builtins.int
+    PENDING_SHARDS_FIELD_NUMBER: _builtins.int
+    source_cluster_id: _builtins.str
+    """The cluster that was backed up."""
+    start_time_ms: _builtins.int
+    at_time_ms: _builtins.int
+    """The restored time, or 0 for the latest state, and the base backup if the operator chose one."""
+    backup_id: _builtins.str
+    attempt: _builtins.int
+    """Identifies the latest run of the command, which supersedes all earlier ones. It is the epoch
+    of the cluster map with which that run began.
+    """
+    installs_shards: _builtins.bool
+    """True if the shards of the backup are installed, and false if its accounts are copied."""
+    @_builtins.property
+    def pending_shards(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """The shards that are not installed yet. They have no leader, and their calls fail with
+        NO_LEADER.
+        """
+
+    def __init__(
+        self,
+        *,
+        source_cluster_id: _builtins.str = ...,
+        start_time_ms: _builtins.int = ...,
+        at_time_ms: _builtins.int = ...,
+        backup_id: _builtins.str = ...,
+        attempt: _builtins.int = ...,
+        installs_shards: _builtins.bool = ...,
+        pending_shards: _abc.Iterable[_builtins.int] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["at_time_ms", b"at_time_ms", "attempt", b"attempt", "backup_id", b"backup_id", "installs_shards", b"installs_shards", "pending_shards", b"pending_shards", "source_cluster_id", b"source_cluster_id", "start_time_ms", b"start_time_ms"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ClusterRestore: _TypeAlias = ClusterRestore  # noqa: Y015
 
 @_typing.final
 class Revocation(_message.Message):

@@ -80,6 +80,7 @@ class MetaCommand(_message.Message):
     REGISTER_NODE_FIELD_NUMBER: _builtins.int
     REVOKE_CERTIFICATES_FIELD_NUMBER: _builtins.int
     UNREVOKE_CERTIFICATES_FIELD_NUMBER: _builtins.int
+    CHANGE_RESTORE_FIELD_NUMBER: _builtins.int
     time_ms: _builtins.int
     """The proposer's wall-clock time in milliseconds since the Unix epoch. The command is applied at
     the later of this time and the meta group's clock.
@@ -124,6 +125,8 @@ class MetaCommand(_message.Message):
     def revoke_certificates(self) -> Global___ChangeRevocations: ...
     @_builtins.property
     def unrevoke_certificates(self) -> Global___ChangeRevocations: ...
+    @_builtins.property
+    def change_restore(self) -> Global___RestoreStep: ...
     def __init__(
         self,
         *,
@@ -147,12 +150,13 @@ class MetaCommand(_message.Message):
         register_node: Global___RegisterNode | None = ...,
         revoke_certificates: Global___ChangeRevocations | None = ...,
         unrevoke_certificates: Global___ChangeRevocations | None = ...,
+        change_restore: Global___RestoreStep | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "adjust_clock", b"adjust_clock", "admit_node", b"admit_node", "advance_job", b"advance_job", "begin_job", b"begin_job", "bootstrap", b"bootstrap", "change_settings", b"change_settings", "describe_node", b"describe_node", "enable_level", b"enable_level", "record_forced", b"record_forced", "record_shard", b"record_shard", "record_split", b"record_split", "register_node", b"register_node", "revoke_certificates", b"revoke_certificates", "set_node_state", b"set_node_state", "set_node_weight", b"set_node_weight", "unrevoke_certificates", b"unrevoke_certificates"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "adjust_clock", b"adjust_clock", "admit_node", b"admit_node", "advance_job", b"advance_job", "begin_job", b"begin_job", "bootstrap", b"bootstrap", "change_restore", b"change_restore", "change_settings", b"change_settings", "describe_node", b"describe_node", "enable_level", b"enable_level", "record_forced", b"record_forced", "record_shard", b"record_shard", "record_split", b"record_split", "register_node", b"register_node", "revoke_certificates", b"revoke_certificates", "set_node_state", b"set_node_state", "set_node_weight", b"set_node_weight", "unrevoke_certificates", b"unrevoke_certificates"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "adjust_clock", b"adjust_clock", "admit_node", b"admit_node", "advance_job", b"advance_job", "begin_job", b"begin_job", "bootstrap", b"bootstrap", "change_settings", b"change_settings", "describe_node", b"describe_node", "enable_level", b"enable_level", "fingerprint", b"fingerprint", "if_epoch", b"if_epoch", "record_forced", b"record_forced", "record_shard", b"record_shard", "record_split", b"record_split", "register_node", b"register_node", "request_id", b"request_id", "revoke_certificates", b"revoke_certificates", "set_node_state", b"set_node_state", "set_node_weight", b"set_node_weight", "time_ms", b"time_ms", "unrevoke_certificates", b"unrevoke_certificates"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "adjust_clock", b"adjust_clock", "admit_node", b"admit_node", "advance_job", b"advance_job", "begin_job", b"begin_job", "bootstrap", b"bootstrap", "change_restore", b"change_restore", "change_settings", b"change_settings", "describe_node", b"describe_node", "enable_level", b"enable_level", "fingerprint", b"fingerprint", "if_epoch", b"if_epoch", "record_forced", b"record_forced", "record_shard", b"record_shard", "record_split", b"record_split", "register_node", b"register_node", "request_id", b"request_id", "revoke_certificates", b"revoke_certificates", "set_node_state", b"set_node_state", "set_node_weight", b"set_node_weight", "time_ms", b"time_ms", "unrevoke_certificates", b"unrevoke_certificates"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_action: _TypeAlias = _typing.Literal["bootstrap", "admit_node", "set_node_state", "record_shard", "begin_job", "advance_job", "change_settings", "describe_node", "enable_level", "record_forced", "record_split", "adjust_clock", "set_node_weight", "register_node", "revoke_certificates", "unrevoke_certificates"]  # noqa: Y015
+    _WhichOneofReturnType_action: _TypeAlias = _typing.Literal["bootstrap", "admit_node", "set_node_state", "record_shard", "begin_job", "advance_job", "change_settings", "describe_node", "enable_level", "record_forced", "record_split", "adjust_clock", "set_node_weight", "register_node", "revoke_certificates", "unrevoke_certificates", "change_restore"]  # noqa: Y015
     _WhichOneofArgType_action: _TypeAlias = _typing.Literal["action", b"action"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_action) -> _WhichOneofReturnType_action | None: ...
 
@@ -405,6 +409,126 @@ class ChangeRevocations(_message.Message):
 Global___ChangeRevocations: _TypeAlias = ChangeRevocations  # noqa: Y015
 
 @_typing.final
+class RestoreStep(_message.Message):
+    """A step of `mailraft restore cluster`."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ATTEMPT_FIELD_NUMBER: _builtins.int
+    BEGIN_FIELD_NUMBER: _builtins.int
+    INSTALLED_SHARD_FIELD_NUMBER: _builtins.int
+    FINISH_FIELD_NUMBER: _builtins.int
+    attempt: _builtins.int
+    """The attempt that takes the step. `begin` ignores it."""
+    installed_shard: _builtins.int
+    """Every replica of this pending shard has installed the same state, so the shard may run."""
+    @_builtins.property
+    def begin(self) -> Global___BeginRestore: ...
+    @_builtins.property
+    def finish(self) -> Global___FinishRestore: ...
+    def __init__(
+        self,
+        *,
+        attempt: _builtins.int = ...,
+        begin: Global___BeginRestore | None = ...,
+        installed_shard: _builtins.int = ...,
+        finish: Global___FinishRestore | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["begin", b"begin", "finish", b"finish", "installed_shard", b"installed_shard", "step", b"step"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt", "begin", b"begin", "finish", b"finish", "installed_shard", b"installed_shard", "step", b"step"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType_step: _TypeAlias = _typing.Literal["begin", "installed_shard", "finish"]  # noqa: Y015
+    _WhichOneofArgType_step: _TypeAlias = _typing.Literal["step", b"step"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType_step) -> _WhichOneofReturnType_step | None: ...
+
+Global___RestoreStep: _TypeAlias = RestoreStep  # noqa: Y015
+
+@_typing.final
+class BeginRestore(_message.Message):
+    """Begins a restore, or a new attempt of the one that is in progress."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SOURCE_CLUSTER_ID_FIELD_NUMBER: _builtins.int
+    AT_TIME_MS_FIELD_NUMBER: _builtins.int
+    BACKUP_ID_FIELD_NUMBER: _builtins.int
+    SHARDS_FIELD_NUMBER: _builtins.int
+    HISTORY_FIELD_NUMBER: _builtins.int
+    source_cluster_id: _builtins.str
+    """See mailraft.v1.ClusterRestore."""
+    at_time_ms: _builtins.int
+    backup_id: _builtins.str
+    history: _builtins.int
+    """The history number of the new shards, which must exceed that of the old ones."""
+    @_builtins.property
+    def shards(self) -> _containers.RepeatedCompositeFieldContainer[Global___PlannedShard]:
+        """If not empty, pending shards replace all mail shards, of which there must not be more. The
+        caller must have seen at `if_epoch` that those are empty. The order is that of the slots.
+        """
+
+    def __init__(
+        self,
+        *,
+        source_cluster_id: _builtins.str = ...,
+        at_time_ms: _builtins.int = ...,
+        backup_id: _builtins.str = ...,
+        shards: _abc.Iterable[Global___PlannedShard] | None = ...,
+        history: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["at_time_ms", b"at_time_ms", "backup_id", b"backup_id", "history", b"history", "shards", b"shards", "source_cluster_id", b"source_cluster_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___BeginRestore: _TypeAlias = BeginRestore  # noqa: Y015
+
+@_typing.final
+class PlannedShard(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    LAST_SLOT_FIELD_NUMBER: _builtins.int
+    NODE_IDS_FIELD_NUMBER: _builtins.int
+    last_slot: _builtins.int
+    """The shard owns the slots that follow those of its predecessor, up to this one."""
+    @_builtins.property
+    def node_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
+    def __init__(
+        self,
+        *,
+        last_slot: _builtins.int = ...,
+        node_ids: _abc.Iterable[_builtins.int] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["last_slot", b"last_slot", "node_ids", b"node_ids"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___PlannedShard: _TypeAlias = PlannedShard  # noqa: Y015
+
+@_typing.final
+class FinishRestore(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    INSTALLED_FINGERPRINT_FIELD_NUMBER: _builtins.int
+    installed_fingerprint: _builtins.bytes
+    """See MetaHeadRecord.installed_fingerprint. If empty, that is unchanged."""
+    def __init__(
+        self,
+        *,
+        installed_fingerprint: _builtins.bytes = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["installed_fingerprint", b"installed_fingerprint"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___FinishRestore: _TypeAlias = FinishRestore  # noqa: Y015
+
+@_typing.final
 class BeginJob(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -566,6 +690,8 @@ class MetaHeadRecord(_message.Message):
     FEATURE_LEVEL_FIELD_NUMBER: _builtins.int
     LAST_CHILD_SHARD_FIELD_NUMBER: _builtins.int
     REVOCATIONS_FIELD_NUMBER: _builtins.int
+    RESTORE_FIELD_NUMBER: _builtins.int
+    INSTALLED_FINGERPRINT_FIELD_NUMBER: _builtins.int
     format: _builtins.int
     cluster_id: _builtins.str
     epoch: _builtins.int
@@ -579,12 +705,18 @@ class MetaHeadRecord(_message.Message):
     """The enabled feature level, which never decreases. 0 means 1."""
     last_child_shard: _builtins.int
     """The highest shard ID that was assigned to a split, even if that was cancelled."""
+    installed_fingerprint: _builtins.bytes
+    """Identifies the state of another cluster whose shards were installed here, so that a repeated
+    restore can tell that nothing is missing.
+    """
     @_builtins.property
     def slots(self) -> _containers.RepeatedCompositeFieldContainer[_cluster_pb2.SlotRange]: ...
     @_builtins.property
     def settings(self) -> _admin_pb2.Settings: ...
     @_builtins.property
     def revocations(self) -> _containers.RepeatedCompositeFieldContainer[_cluster_pb2.Revocation]: ...
+    @_builtins.property
+    def restore(self) -> _cluster_pb2.ClusterRestore: ...
     def __init__(
         self,
         *,
@@ -600,10 +732,12 @@ class MetaHeadRecord(_message.Message):
         feature_level: _builtins.int = ...,
         last_child_shard: _builtins.int = ...,
         revocations: _abc.Iterable[_cluster_pb2.Revocation] | None = ...,
+        restore: _cluster_pb2.ClusterRestore | None = ...,
+        installed_fingerprint: _builtins.bytes = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["settings", b"settings"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["restore", b"restore", "settings", b"settings"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "epoch", b"epoch", "feature_level", b"feature_level", "format", b"format", "last_child_shard", b"last_child_shard", "next_incarnation", b"next_incarnation", "next_job", b"next_job", "next_node_id", b"next_node_id", "revocations", b"revocations", "settings", b"settings", "settings_version", b"settings_version", "slots", b"slots"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "epoch", b"epoch", "feature_level", b"feature_level", "format", b"format", "installed_fingerprint", b"installed_fingerprint", "last_child_shard", b"last_child_shard", "next_incarnation", b"next_incarnation", "next_job", b"next_job", "next_node_id", b"next_node_id", "restore", b"restore", "revocations", b"revocations", "settings", b"settings", "settings_version", b"settings_version", "slots", b"slots"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
