@@ -106,7 +106,7 @@ class BackupRollForward:
         # The state machine reads no earlier bodies, so the temporary engine stays small.
         base = replace(self.manifest, shards=(replace(shard, body_chunks=()),))
         slots = base.collect_slots(shard.group)
-        with load_shard(self.store, base, shard.group) as state:
+        with load_shard(self.store, base, shard.group, scratch_option="TMPDIR") as state:
             state.apply(entries, None)
             source = state.snapshot(bodies_above=shard.index)
             writer = ShardWriter(self.store, shard.group, source.applied, shard, base.name, slots)

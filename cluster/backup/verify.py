@@ -34,7 +34,13 @@ from mailraft.cluster.backup.inventory import StoreInventory
 from mailraft.cluster.backup.restoring.archived_log import LogAfterBackup
 from mailraft.cluster.backup.restoring.base_backups import BaseBackups
 from mailraft.cluster.backup.restoring.other_copies import load_other_copies
-from mailraft.cluster.backup.restoring.replay import RestoredShard, load_shard, replay_and_compare
+from mailraft.cluster.backup.restoring.replay import (
+    SCRATCH_OPTION,
+    RestoredShard,
+    load_shard,
+    replay_and_compare,
+    require_space_for_shard,
+)
 from mailraft.cluster.backup.shard_checks import (
     RowCounter,
     UnreadableMessage,
@@ -42,6 +48,7 @@ from mailraft.cluster.backup.shard_checks import (
     find_unreadable,
 )
 from mailraft.cluster.backup.time_format import format_time
+from mailraft.common.temporary_files import TemporarySpace
 from mailraft.internal.v1 import backup_service_pb2 as pb
 from mailraft.v1 import cluster_pb2
 
@@ -94,7 +101,7 @@ def verify(
     """Verify the backups with the given IDs, or all of them, and the entire archived log.
 
     Verification continues after damage is found. Temporary engines are created in
-    `scratch_directory`, one shard at a time.
+    `scratch_directory`, one shard at a time. Raises TemporarySpaceError.
     """
     try:
         inventory = StoreInventory(store, cluster_id)
@@ -119,6 +126,7 @@ class _BackupVerifier:
 
     def run(self, ids: tuple[str, ...]) -> VerificationResult:
         result = self._result
+        self._require_space(ids)
         self._verify_log()
         manifests = list(self._read_manifests())
         selected = [each for each in manifests if not ids or each.id in ids]
@@ -149,6 +157,14 @@ class _BackupVerifier:
         if self._inventory.segments:  # Otherwise the operator has chosen to archive no log.
             result.warnings += result.coverage.list_warnings()
         return result
+
+    def _require_space(self, ids: tuple[str, ...]) -> None:
+        """Fail at once if the largest shard would not fit, and not after hours of work."""
+        space = TemporarySpace.choose(self._scratch_directory, SCRATCH_OPTION)
+        selected = (each for each in self._inventory.backups.manifests if not ids or each.id in ids)
+        shards = [shard for each in selected for shard in each.shards]
+        if shards:
+            require_space_for_shard(space, max(shards, key=lambda each: each.size_bytes))
 
     def _read_manifests(self) -> Iterator[BackupManifest]:
         """Yield the readable manifests, oldest first, and record problems with the others."""

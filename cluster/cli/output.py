@@ -16,6 +16,7 @@ import typer
 
 from mailraft.cluster.cli.international import show_domains
 from mailraft.cluster.errors import ClusterError, ExitCode, FileError
+from mailraft.common.temporary_files import TemporarySpace, is_out_of_space
 from mailraft.wire import errors
 
 
@@ -151,6 +152,12 @@ def report_errors(output: Output) -> Iterator[None]:
         fail(output, FileError.reason, message, "", FileError.exit_code)
     except KeyboardInterrupt:
         raise typer.Exit(ExitCode.INTERRUPTED) from None
+    except Exception as error:
+        if not is_out_of_space(error):
+            raise
+        # An import reports the errors of its state file. The other databases are temporary.
+        full = TemporarySpace.choose_for_sqlite().build_full_error("a temporary database")
+        fail(output, full.reason, full.message, full.hint, full.exit_code)
 
 
 def fail(output: Output, reason: str, message: str, hint: str, code: ExitCode) -> None:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import shutil
-import tempfile
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -12,6 +11,7 @@ from mailraft.cluster.doctor.findings import Finding
 from mailraft.cluster.doctor.host import DiagnosedHost, Process
 from mailraft.cluster.process.settings import MIB, GatewaySettings, NodeSettings
 from mailraft.cluster.setup.installer.paths import TEMPORARY_DIRECTORY
+from mailraft.common.temporary_files import choose_temporary_directory
 from mailraft.node.engine.backend import DiskUsage
 from mailraft.node.engine.disk_space import DiskReserve, is_nearly_full
 
@@ -25,8 +25,9 @@ def check_disks(host: DiagnosedHost) -> Iterator[Finding]:
     files = (each.settings.audit_file for each in host.processes)
     purposes = {file.parent: "audit logs" for file in files if file is not None}
     if host.select(GatewaySettings):
-        directory = tempfile.gettempdir() if host.is_local_cluster else UNIT_TEMPORARY_DIRECTORY
-        purposes[Path(directory)] = "large incoming messages"
+        is_local = host.is_local_cluster
+        directory = choose_temporary_directory() if is_local else UNIT_TEMPORARY_DIRECTORY
+        purposes[directory] = "large incoming messages"
     for path, purpose in purposes.items():
         if (usage := _measure(path)).free_bytes < FREE_BYTES_MIN:
             message = f"only {_format_usage(usage)} for {purpose}"

@@ -11,11 +11,10 @@ from pathlib import Path
 from mailraft.cluster.volumes.encryption import EncryptionInspector, resolve
 from mailraft.cluster.volumes.mounts import read_mount_points
 from mailraft.common.errors import ClusterError
+from mailraft.common.temporary_files import choose_temporary_directory
 
 # This reaches every directory of a node, but not the countless chunks of a backup store.
 LINK_DEPTH_MAX = 3
-# SQLite tries these directories in this order.
-_TEMPORARY_DIRECTORIES = ("/var/tmp", "/usr/tmp", "/tmp")  # noqa: S108
 _GUIDE = "docs/security.md#encrypted-volumes"
 
 
@@ -46,16 +45,11 @@ class MailDirectory:
 
 def list_temporary_directories(environment: Mapping[str, str]) -> list[MailDirectory]:
     """Return the directory for temporary files, followed by that of SQLite if it has its own."""
-    usable = (each for each in _TEMPORARY_DIRECTORIES if is_writable_directory(Path(each)))
-    general = environment.get("TMPDIR") or next(usable, ".")
+    general = environment.get("TMPDIR") or choose_temporary_directory(environment)
     directories = [MailDirectory(Path(general), "temporary directory", includes_entries=False)]
     if sqlite := environment.get("SQLITE_TMPDIR"):
         directories.append(MailDirectory(Path(sqlite), "SQLITE_TMPDIR", includes_entries=False))
     return directories
-
-
-def is_writable_directory(path: Path) -> bool:
-    return os.path.isdir(path) and os.access(path, os.W_OK | os.X_OK)  # noqa: PTH112  # EACCES
 
 
 def check_directory(directory: MailDirectory, trusted: Collection[Path], root: Path) -> str:

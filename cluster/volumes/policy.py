@@ -16,11 +16,11 @@ from typing import Any
 from mailraft.cluster.volumes.directories import (
     MailDirectory,
     check_directory,
-    is_writable_directory,
     list_temporary_directories,
 )
 from mailraft.cluster.volumes.encryption import EncryptionInspector, EncryptionStatus
 from mailraft.common.errors import SettingsError
+from mailraft.common.temporary_files import is_writable_directory
 
 # Every user who runs a command must be able to read this file, which rules out /etc/mailraft.
 HOST_POLICY_FILE = Path("/etc/mailraft-volumes.toml")

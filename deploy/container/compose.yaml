@@ -113,6 +113,7 @@ services:
       MAILRAFT_GRPC_ADDRESS: 0.0.0.0:7400
       MAILRAFT_GRPC_ADVERTISE_ADDRESS: grpc:7400
       MAILRAFT_GRPC_CERTIFICATE: grpc
+      TMPDIR: /tmp
     volumes:
       - ./certs/grpc:/etc/mailraft/certs:ro
       - /tmp
@@ -127,6 +128,7 @@ services:
       MAILRAFT_POP3_ADDRESS: 0.0.0.0:1110
       MAILRAFT_MANAGESIEVE_ADDRESS: 0.0.0.0:4190
       MAILRAFT_LMTP_ADDRESS: 0.0.0.0:2424
+      TMPDIR: /tmp # the default is /var/tmp, which is no volume
       MAILRAFT_TLS_CERTIFICATE: /etc/mailraft/tls/fullchain.pem
       MAILRAFT_TLS_KEY: /etc/mailraft/tls/privkey.pem
     ports: ["127.0.0.1:1110:1110", "127.0.0.1:1143:1143", "127.0.0.1:1993:1993", "127.0.0.1:2424:2424", "127.0.0.1:4190:4190"]

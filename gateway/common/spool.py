@@ -20,6 +20,7 @@ from dataclasses import dataclass
 from itertools import accumulate
 from typing import TYPE_CHECKING, BinaryIO, Final, Self
 
+from mailraft.common.temporary_files import choose_temporary_directory
 from mailraft.gateway.common.store_slots import StoreSlots
 from mailraft.wire.memory import process_budget
 
@@ -142,12 +143,17 @@ class Spool:
             return
         try:
             if self._file is None:
-                self._file = tempfile.TemporaryFile(prefix="mailraft-")  # noqa: SIM115
+                directory = choose_temporary_directory()
+                self._file = tempfile.TemporaryFile(prefix="mailraft-", dir=directory)  # noqa: SIM115
             await asyncio.to_thread(_append_to, self._file, self._buffer)
         except OSError as error:
             # On a read-only file system, messages are still accepted as long as they fit in memory.
             if self._file is not None or over_budget:
-                log.warning("cannot buffer a message in a temporary file (see TMPDIR): %s", error)
+                log.warning(
+                    "cannot buffer a message in a temporary file in %s (see TMPDIR): %s",
+                    choose_temporary_directory(),
+                    error,
+                )
                 raise SpoolFullError("cannot write a temporary file") from error
         else:
             budget.count_memory(self._account, -len(self._buffer))

@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 from mailraft.accounts.scripts.store import AccountScripts
 from mailraft.client import AsyncClient
-from mailraft.common.errors import FileError
+from mailraft.common.temporary_files import TemporarySpace, is_out_of_space
 from mailraft.migrate.comparison.differences import DifferenceKind
 from mailraft.migrate.comparison.digests import ContentDigests
 from mailraft.migrate.comparison.listing import ComparedListings, FolderPair
@@ -47,10 +47,11 @@ async def compare_account(
             async for difference in compare_scripts(scripts, store, _build_adapter(listing)):
                 listing.tables.add_difference(*difference)
     except sqlite3.OperationalError as error:
-        raise FileError(
-            f"the comparison cannot write its temporary files: {error}; set TMPDIR to a directory "
-            "with free space"
-        ) from None
+        space = TemporarySpace.choose_for_sqlite()
+        content = "the temporary files of the comparison"
+        if is_out_of_space(error):
+            raise space.build_full_error(content) from None
+        raise space.build_error(content, str(error)) from None
     unchecked = _list_unchecked(listing, scripts)
     return AccountComparison(listing.old_messages, listing.tables, unchecked)
 

@@ -8,7 +8,6 @@ import json
 import os
 import shutil
 import sqlite3
-import tempfile
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass, replace
@@ -20,6 +19,7 @@ from mailraft.common import private_files
 from mailraft.common.errors import FileError, SettingsError
 from mailraft.common.file_status import exists
 from mailraft.common.private_files import check_writable
+from mailraft.common.temporary_files import TemporarySpace, is_out_of_space
 from mailraft.migrate.files import NAME_MAX_CHARS
 from mailraft.migrate.sources import maildir
 from mailraft.wire.limits import MESSAGE_MAX_BYTES, UPLOAD_MAX_BYTES
@@ -198,11 +198,19 @@ class ImportState:
     @contextmanager
     def open_copy(cls, path: Path, account: str) -> Iterator[ImportState]:
         """Open a temporary copy of a state file, for a dry run. The file need not exist."""
-        with tempfile.TemporaryDirectory(prefix="mailraft-") as directory:
-            copy = Path(directory) / path.name
+        space = TemporarySpace.choose()
+        content = f"a copy of {path}"
+        with space.create_directory("mailraft-", content) as directory:
+            copy = directory / path.name
             try:
                 check_writable(path.parent)
-                with suppress(FileNotFoundError), path.open("rb") as file, copy.open("wb") as out:
+                with (
+                    space.report_full(content),
+                    suppress(FileNotFoundError),
+                    path.open("rb") as file,
+                    copy.open("wb") as out,
+                ):
+                    space.require(path.stat().st_size, content)
                     fcntl.lockf(file, fcntl.LOCK_SH | fcntl.LOCK_NB)  # SQLite uses such locks.
                     shutil.copyfileobj(file, out)
                     shutil.copyfile(f"{path}-wal", f"{copy}-wal")  # A killed import leaves it.
@@ -231,7 +239,12 @@ class ImportState:
             problem = (
                 f"cannot write the import state to {self._path} or to a temporary file: {error}"
             )
-            raise FileError(problem) from error
+            space = TemporarySpace.choose_for_sqlite()
+            hint = (
+                f"free space there and in {space.directory}, or name other places with --state "
+                f"and {space.option}"
+            )
+            raise FileError(problem, hint if is_out_of_space(error) else "") from error
 
     def has_destinations(self) -> bool:
         """Return whether an earlier run has imported the source into any account."""

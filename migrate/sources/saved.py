@@ -12,12 +12,14 @@ import shutil
 import tempfile
 import zlib
 from collections.abc import Callable
+from contextlib import ExitStack
 from pathlib import Path
-from typing import BinaryIO, cast
+from typing import BinaryIO, TextIO, cast
 
 import zstandard
 
 from mailraft.common.errors import CorpusError
+from mailraft.common.temporary_files import TemporarySpace
 
 START_BYTES = 64 * 1024  # This much of a file is read to detect its format.
 
@@ -28,6 +30,7 @@ _WIDE = {
     "utf-16-le": re.compile(rb"(?:[\n\r -~]\0){4}"),
     "utf-16-be": re.compile(rb"(?:\0[\n\r -~]){4}"),
 }
+_CHARACTER_BYTES = {"latin-1": 1, "utf-32": 4}  # The variants of UTF-16 have 2.
 # Dovecot's zlib plugin compresses Maildir files in these formats.
 _COMPRESSED: dict[bytes, Callable[[io.BytesIO], io.BufferedIOBase | BinaryIO]] = {
     b"\x1f\x8b\x08": gzip.open,
@@ -82,6 +85,7 @@ def open_normalized(path: Path) -> BinaryIO:
     The caller must close it.
 
     A file in UTF-16 or UTF-32, or with CR line endings, is converted into a temporary copy first.
+    Raises OSError or TemporarySpaceError.
     """
     file = path.open("rb")
     start = file.read(START_BYTES)
@@ -90,9 +94,19 @@ def open_normalized(path: Path) -> BinaryIO:
     charset = _detect_wide_charset(start) or "latin-1"
     if charset == "latin-1" and not old_mac:
         return file
-    copy = cast(BinaryIO, tempfile.TemporaryFile())  # noqa: SIM115
     with file, io.TextIOWrapper(file, charset, "replace", newline=None if old_mac else "") as text:
-        writer = codecs.getwriter("latin-1" if charset == "latin-1" else "utf-8")(copy)
-        shutil.copyfileobj(text, writer)
-    copy.seek(0)
+        # Most of a mail file is ASCII, which takes one byte per character in the copy.
+        size_bytes = path.stat().st_size // _CHARACTER_BYTES.get(charset, 2)
+        target_charset = "latin-1" if charset == "latin-1" else "utf-8"
+        return _write_copy(text, target_charset, size_bytes, f"a converted copy of {path}")
+
+
+def _write_copy(text: TextIO, charset: str, size_bytes: int, content: str) -> BinaryIO:
+    space = TemporarySpace.choose()
+    space.require(size_bytes, content)
+    with space.report_full(content), ExitStack() as stack:
+        copy = cast(BinaryIO, stack.enter_context(tempfile.TemporaryFile(dir=space.directory)))
+        shutil.copyfileobj(text, codecs.getwriter(charset)(copy))
+        copy.seek(0)
+        stack.pop_all()
     return copy

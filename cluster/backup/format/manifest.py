@@ -90,6 +90,11 @@ class ShardBackup:
     omission_cause: str = ""  # One of the causes, if a node has reported any.
     is_omission_temporary: bool = False  # Some bodies may be readable again without a repair.
 
+    @property
+    def size_bytes(self) -> int:
+        """The uncompressed size of the shard's rows, which a temporary engine needs on disk."""
+        return sum(chunk.size_bytes for _, chunk in self.iter_files())
+
     def iter_files(self) -> Iterator[tuple[BackupFileKind, BackupChunk]]:
         """Yield each chunk with the kind of its file."""
         yield from ((BackupFileKind.STATE, each) for each in self.state)

@@ -22,6 +22,8 @@ from mailraft.cluster.backup.format.chunks import (
 from mailraft.cluster.backup.format.envelope import BackupFileKind, DamagedBackupError
 from mailraft.cluster.backup.format.manifest import BackupChunk, ShardBackup
 from mailraft.cluster.backup.format.store import BackupStore, NotStoredError
+from mailraft.common.temporary_files import TemporarySpace
+from mailraft.internal.v1 import record_pb2
 from mailraft.node.common.interfaces import Delete, DeleteRange, Effects, Put
 from mailraft.node.engine import keys, records
 from mailraft.node.engine.snapshot import build_pack
@@ -43,8 +45,10 @@ class PartialBase:
         store: BackupStore,
         base: ShardBackup,
         on_progress: Callable[[int], None],
+        space: TemporarySpace,
     ) -> None:
         self._engine, self._store, self._base, self._on_progress = engine, store, base, on_progress
+        self._space = space
         self._view = engine.view(base.group)
         self._numbers = list(range(len(base.state)))  # Damaged chunks are removed.
         self._damage: dict[int, ChunkDamage] = {}
@@ -89,7 +93,10 @@ class PartialBase:
                 self.load_range(effect.start, effect.end)
 
     def load_bodies(self, positions: Iterable[tuple[int, int]]) -> None:
-        """Load those of the bodies at the given indexes and ordinals that the backup contains."""
+        """Load those of the bodies at the given indexes and ordinals that the backup contains.
+
+        Raises TemporarySpaceError before it reads any, if they would not fit.
+        """
         chunks = self._base.body_chunks
         wanted = defaultdict[BackupChunk, set[tuple[int, int]]](set)
         for index, ordinal in positions:
@@ -99,6 +106,8 @@ class PartialBase:
             number = bisect_right(chunks, index, key=lambda each: each.first_index) - 1
             if number >= 0 and index <= chunks[number].last_index:
                 wanted[chunks[number]].add((index, ordinal))
+        size_bytes = sum(self._measure_body(*body) for each in wanted.values() for body in each)
+        self._space.require(size_bytes, "the temporary copy of the messages")
         for chunk, rows in zip(
             wanted, self._read(BackupFileKind.BODIES, list(wanted)), strict=True
         ):
@@ -108,6 +117,12 @@ class PartialBase:
             kept = [row for row in rows if keys.relative_body_position(row[0]) in wanted[chunk]]
             self._engine.load_rows(self._base.group, keys.BODY, kept)
             self.absent.difference_update(keys.relative_body_position(key) for key, _ in kept)
+
+    def _measure_body(self, index: int, ordinal: int) -> int:
+        """Return the stored size of a body, or 0 if its record has not been loaded."""
+        blob = record_pb2.BlobRecord.FromString(self._view.get(keys.blob(index, ordinal)) or b"")
+        # The record of a first part has the size of all parts.
+        return blob.parts[0].stored_bytes if blob.parts else blob.stored_bytes
 
     def _find_chunks(self, start: bytes, end: bytes) -> range:
         return range(self._find_chunk(start), self._find_chunk(end) + 1)

@@ -10,9 +10,8 @@ both, so the temporary directory must hold the parent.
 from __future__ import annotations
 
 import functools
-import tempfile
 from collections.abc import Callable, Collection, Iterable, Iterator
-from contextlib import AbstractContextManager, ExitStack, closing, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from itertools import islice
 from pathlib import Path
@@ -40,7 +39,8 @@ from mailraft.cluster.backup.restoring.shard_state import ShardState
 from mailraft.cluster.backup.restoring.shortfall import PARTIAL_HINT, RestoreGoal
 from mailraft.cluster.backup.time_format import format_time
 from mailraft.cluster.backup.wrong_dates import WRONG_CLOCK
-from mailraft.cluster.errors import ClusterError, FileError
+from mailraft.cluster.errors import ClusterError
+from mailraft.common.temporary_files import TemporarySpace
 from mailraft.internal.v1 import command_pb2
 from mailraft.node.common.interfaces import (
     AppendEntries,
@@ -57,7 +57,7 @@ from mailraft.node.common.interfaces import (
 )
 from mailraft.node.consensus.forcing import history_number
 from mailraft.node.engine import keys
-from mailraft.node.engine.errors import DiskError
+from mailraft.node.engine.errors import DiskError, NoSpaceError
 from mailraft.node.engine.records import AppliedPosition, encode_applied
 from mailraft.node.engine.snapshot import (
     STATE_FAMILY,
@@ -78,6 +78,8 @@ from mailraft.node.mailstore.splits import ownership
 _NODE = 1
 _REPLICA = replica_id(_NODE, 1)
 _SINGLE_VOTER = Configuration(1, (_REPLICA,))
+SCRATCH_OPTION = "--scratch"
+_SHARD_COPY = "the temporary copy of a shard"
 
 
 class RestoredShard(ShardState):
@@ -381,6 +383,7 @@ def load_shard(
     *,
     on_demand: bool = False,
     scratch_directory: Path | None = None,
+    scratch_option: str = SCRATCH_OPTION,
     on_progress: Callable[[int], None] = lambda _: None,
     on_pack: Callable[[SnapshotPack], None] = lambda _: None,
 ) -> Iterator[RestoredShard]:
@@ -388,16 +391,20 @@ def load_shard(
 
     `on_pack` is called with each pack of rows before it is loaded. With `on_demand`, rows are
     instead loaded when they are used, and bodies only by `PartialBase.load_bodies`. Damaged
-    chunks of bodies are recorded in `lost_bodies`. Raises DamagedBackupError or NotStoredError.
+    chunks of bodies are recorded in `lost_bodies`. Raises DamagedBackupError or NotStoredError,
+    or TemporarySpaceError, which recommends `scratch_option`.
     """
     shard = base.shard(group)
     assert shard is not None, "the caller checked that the backup has this shard"
     slots = base.collect_slots(shard.group)
-    with _open_temporary_engine(base.cluster_id, scratch_directory) as engine:
+    space = TemporarySpace.choose(scratch_directory, scratch_option)
+    if not on_demand:
+        require_space_for_shard(space, shard)
+    with _open_temporary_engine(base.cluster_id, space) as engine:
         if on_demand:
             row = encode_row(keys.SHARD_RECORD, encode_applied(_get_applied(shard)))
             _install(engine, shard, [build_pack(0, STATE_FAMILY, 1, row)], on_pack)
-            partial = PartialBase(engine, store, shard, on_progress)
+            partial = PartialBase(engine, store, shard, on_progress, space)
             restored = RestoredShard(engine, shard.group, partial, slots)
         else:
             restored = RestoredShard(engine, shard.group, assigned=slots)
@@ -407,18 +414,28 @@ def load_shard(
         yield restored
 
 
+def require_space_for_shard(space: TemporarySpace, shard: ShardBackup) -> None:
+    """Raise TemporarySpaceError if the whole backup of a shard would not fit."""
+    space.require(shard.size_bytes, f"the temporary copy of shard {shard.group}")
+
+
 @contextmanager
-def _open_temporary_engine(cluster_id: str, directory: Path | None) -> Iterator[NodeStore]:
+def _open_temporary_engine(cluster_id: str, space: TemporarySpace) -> Iterator[NodeStore]:
     """Yield an empty engine. Raises FileError if its disk fails, which is no fault of a backup."""
-    with tempfile.TemporaryDirectory(prefix="mailraft-restore-", dir=directory) as name:
+    with space.create_directory("mailraft-restore-", _SHARD_COPY) as directory:
         try:
-            with closing(NodeStore.open(Path(name), cluster_id=cluster_id, node=_NODE)) as engine:
+            with space.report_full(_SHARD_COPY):
+                engine = NodeStore.open(directory, cluster_id=cluster_id, node=_NODE)
+            try:
                 yield engine
+            finally:
+                # The data is discarded, and an error here would hide the one that has caused it.
+                with suppress(DiskError):
+                    engine.close()
+        except NoSpaceError as error:
+            raise space.build_full_error(_SHARD_COPY) from error
         except DiskError as error:
-            raise FileError(
-                f"cannot write the temporary copy of a shard in {Path(name).parent}: {error}",
-                "free space there, or name a directory on a larger disk with --scratch",
-            ) from error
+            raise space.build_error(_SHARD_COPY, str(error)) from error
 
 
 def _get_applied(base: ShardBackup) -> AppliedPosition:

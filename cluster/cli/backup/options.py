@@ -40,8 +40,8 @@ ScratchOption = Annotated[
     typer.Option(
         "--scratch",
         metavar="FOLDER",
-        help="Directory for temporary files, with space for one shard. Default: the system's "
-        "temporary directory.",
+        help="Directory for temporary files, with space for one shard. Default: TMPDIR, or else "
+        "/var/tmp.",
     ),
 ]
 

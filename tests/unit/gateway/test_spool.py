@@ -6,9 +6,11 @@ import random
 import tempfile
 from contextlib import ExitStack
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
+from mailraft.common import temporary_files
 from mailraft.gateway.common.spool import MIB, SpoolBudget, SpooledMessage, SpoolFullError
 
 
@@ -49,11 +51,23 @@ async def test_one_account_cannot_use_up_the_total() -> None:
         await second.write(bytes(100))
 
 
+async def test_large_messages_are_buffered_on_a_disk(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Without TMPDIR, the file is in /var/tmp, because /tmp may be in memory."""
+    monkeypatch.delenv("TMPDIR", raising=False)
+    create = Mock(wraps=tempfile.TemporaryFile)
+    monkeypatch.setattr(tempfile, "TemporaryFile", create)
+    with SpoolBudget().open() as spool:
+        await spool.write(bytes(2 * MIB))
+    assert create.call_args.kwargs["dir"] == Path("/var/tmp")
+
+
 async def test_without_a_temporary_directory_memory_is_the_limit(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """A gateway that cannot create temporary files still accepts messages that fit in memory."""
-    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path / "missing"))
+    monkeypatch.setattr(temporary_files, "_DEFAULT_DIRECTORIES", ())
+    monkeypatch.delenv("TMPDIR", raising=False)
+    monkeypatch.chdir("/proc")  # The last resort is the working directory.
     with SpoolBudget(memory_max_bytes=3 * MIB).open() as spool:
         await spool.write(bytes(3 * MIB))
         with pytest.raises(SpoolFullError, match="temporary file"):

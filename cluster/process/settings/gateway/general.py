@@ -51,4 +51,4 @@ class GeneralSettings(FrontendSettings):
     mails_max: int = Field(default=32, ge=1)
     """Maximum number of incoming messages (LMTP and APPEND) that are written to the store at the
     same time. One account gets at most seven eighths of them. Others wait in memory (128 MiB in
-    total) or in temporary files in TMPDIR."""
+    total) or in temporary files in TMPDIR, by default /var/tmp."""

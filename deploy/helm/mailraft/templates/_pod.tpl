@@ -28,6 +28,9 @@ which is YAML with these optional keys:
 {{- if $needsEncryption -}}
   {{- $env = append $env (dict "name" "MAILRAFT_REQUIRE_ENCRYPTION" "value" "true") -}}
   {{- $env = append $env (dict "name" "MAILRAFT_TRUSTED_VOLUMES" "value" ($encryption.trustedVolumes | default list | toJson)) -}}
+{{- end -}}
+{{- /* The root is read-only, and some runtimes mount memory on /var/tmp, which is the default. */ -}}
+{{- if $writesMail -}}
   {{- $env = append $env (dict "name" "TMPDIR" "value" "/tmp") -}}
 {{- end -}}
 {{- $spec := merge ($pod.spec | default dict) (pick .values "tolerations" "priorityClassName" "serviceAccountName") -}}

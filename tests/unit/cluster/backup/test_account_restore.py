@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import random
 from dataclasses import replace
 from functools import partial
 from unittest import mock
@@ -20,6 +21,7 @@ from mailraft.cluster.backup.restoring.restore import (
     restore_cluster,
 )
 from mailraft.cluster.errors import ClusterError
+from mailraft.common.temporary_files import TemporarySpace, TemporarySpaceError
 from mailraft.wire import errors
 from mailraft.wire.name_search import WEB_ACCOUNT
 
@@ -105,6 +107,21 @@ async def test_an_account_restore_reads_only_the_chunks_that_it_needs(site, tmp_
     progress.clear()
     await site.restore("alice", into="bob", **options)
     assert progress == [*(each.size_bytes for each in (*shard.state, *shard.body_chunks)), 5]
+
+
+async def test_an_account_restore_needs_space_only_for_its_own_bodies(site, monkeypatch):
+    """It fails before it creates the target if they do not fit."""
+    for account, size_bytes in (("alice", 20_000), ("carol", 200_000)):
+        await site.client.create_account(account)
+        await append(site.client, account, random.Random(1).randbytes(size_bytes).hex().encode())
+    await site.back_up()
+    monkeypatch.setattr(TemporarySpace, "measure_free_bytes", lambda _: 10_000)
+    with pytest.raises(TemporarySpaceError, match=r"copy of the messages .* 9\.8 KiB are free"):
+        await site.restore("alice", into="bob")
+    with pytest.raises(errors.AccountNotFoundError):
+        await site.client.get_account("bob")
+    monkeypatch.setattr(TemporarySpace, "measure_free_bytes", lambda _: 50_000)
+    await site.restore("alice", into="bob")
 
 
 @pytest.mark.parametrize("is_moved", [False, True])

@@ -17,6 +17,7 @@ import pytest
 from backed_up_shard import CLUSTER, GROUP, START_MS, BackedUpShard, ShardNodes
 from mailraft.cluster.backup import body_restorer, completion, stream
 from mailraft.cluster.backup import create as creating
+from mailraft.cluster.backup import verify as verifying
 from mailraft.cluster.backup.body_restorer import LostBodyRestorer
 from mailraft.cluster.backup.body_search import BodySearch
 from mailraft.cluster.backup.create import create
@@ -33,9 +34,10 @@ from mailraft.cluster.backup.schedule import BackupSchedule, ScheduledPrune
 from mailraft.cluster.backup.stores.bucket import BucketStore
 from mailraft.cluster.backup.verify import verify
 from mailraft.cluster.errors import FileError
+from mailraft.common.temporary_files import TemporarySpace
 from mailraft.internal.v1 import command_pb2
 from mailraft.node.engine import keys
-from mailraft.node.engine.errors import FileDamagedError, NoSpaceError
+from mailraft.node.engine.errors import DiskError, FileDamagedError, NoSpaceError
 from mailraft.node.engine.snapshot import encode_row
 from mailraft.node.engine.store import NodeStore
 from mailraft.wire import bodies, errors
@@ -500,6 +502,44 @@ async def test_a_full_scratch_directory_is_not_reported_as_damage(
         verify(site.store, CLUSTER, scratch_directory=tmp_path)
     assert "--scratch" in raised.value.hint
     monkeypatch.undo()
+
+
+async def test_the_closing_of_a_full_engine_does_not_hide_the_cause(
+    site: LossySite, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """RocksDB fails again when it is closed, with an error that does not mention space."""
+    await site.back_up_without(site.deliver())
+    close = NodeStore.close
+
+    def fail_to_close(store: NodeStore) -> None:
+        close(store)
+        raise DiskError("Writer has previous error")
+
+    with monkeypatch.context() as patch:
+        patch.setattr(NodeStore, "flush", Mock(side_effect=NoSpaceError("full")))
+        patch.setattr(NodeStore, "close", fail_to_close)
+        with pytest.raises(FileError, match="no space left on its file system of"):
+            verify(site.store, CLUSTER, scratch_directory=tmp_path)
+
+
+async def test_a_lack_of_space_is_reported_before_anything_is_loaded(
+    site: LossySite, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The error names the directory, the space and the option. An exact fit is accepted."""
+    site.deliver()
+    [shard] = (await site.back_up()).shards
+    assert shard.size_bytes == sum(each.size_bytes for each in (*shard.state, *shard.body_chunks))
+    monkeypatch.setenv("TMPDIR", str(tmp_path))
+    monkeypatch.setattr(TemporarySpace, "measure_free_bytes", lambda _: shard.size_bytes)
+    assert verify(site.store, CLUSTER).problems == []
+    monkeypatch.setattr(TemporarySpace, "measure_free_bytes", lambda _: 10)
+    monkeypatch.setattr(NodeStore, "open", Mock(side_effect=AssertionError))
+    monkeypatch.setattr(verifying, "read_ahead", Mock(side_effect=AssertionError))
+    expected = f"shard {GROUP} in {tmp_path}: about .* are needed, but only 10 B are free"
+    for operation in (partial(verify, site.store, CLUSTER), site.read_subjects):
+        with pytest.raises(FileError, match=expected) as raised:
+            operation()
+        assert "--scratch" in raised.value.hint
 
 
 async def test_the_service_reports_the_backup_of_another_process(site: LossySite) -> None:
