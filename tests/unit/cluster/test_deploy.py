@@ -191,6 +191,9 @@ def test_each_service_accepts_its_environment(monkeypatch: pytest.MonkeyPatch, n
     }
     kind = kinds[service["command"][0]]
     for variable, value in service["environment"].items():
+        if variable == "TMPDIR":
+            assert value in service["volumes"]
+            continue
         assert variable.removeprefix("MAILRAFT_").lower() in kind.model_fields
         monkeypatch.setenv(variable, value)
     assert load(kind, None).health_address in service["healthcheck"]["test"][-1]
