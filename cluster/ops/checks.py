@@ -17,7 +17,7 @@ from mailraft.cluster.ops.nodes import QUERY_TIMEOUT_S, NodePool
 from mailraft.cluster.ops.scrub_watch import NodeScrubResult, NodeScrubWatch, format_groups
 from mailraft.internal.v1 import audit_service_pb2, audit_service_pb2_grpc, record_pb2
 from mailraft.node.common.interfaces import META_GROUP
-from mailraft.node.peers.agreement import Digests, compare
+from mailraft.node.peers.agreement import DigestComparison, Digests, compare
 from mailraft.v1 import cluster_pb2, cluster_pb2_grpc
 
 # Replicas that are receiving writes may have no digest at a common index yet, so the comparison is
@@ -154,6 +154,8 @@ class IntegrityChecker(NodePool):
             if replica in name and replica not in replicas.quarantined
         }
         verdict = compare(digests, voters=voters, leader=shard.leader.replica_id)
+        if len(full_replicas) == 1:
+            verdict = _accept_only_replica(digests)
         agreeing = verdict.agreeing if verdict is not None else frozenset()
         differing = replicas.quarantined | (
             verdict.differing if verdict is not None else frozenset()
@@ -282,6 +284,15 @@ async def _fetch_meta_status(
         if error.code() is grpc.StatusCode.NOT_FOUND:
             return []
         raise
+
+
+def _accept_only_replica(digests: Mapping[int, Digests]) -> DigestComparison | None:
+    """Return the result for a group with one full replica, or None if that has not reported."""
+    if not digests:
+        return None
+    [history] = digests.values()
+    index = max((index for index, _ in history), default=0)
+    return DigestComparison(index, frozenset(digests), frozenset(), is_certain=True)
 
 
 def _group_by_shard(

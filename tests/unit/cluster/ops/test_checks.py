@@ -30,6 +30,7 @@ from mailraft.node.engine.store import NodeStore
 from mailraft.node.repair import body_audit
 from mailraft.node.repair.body_audit import BodyAudit, TooManySuspectsError
 from mailraft.wire.credentials import Insecure, open_channel
+from site_builder import InProcessSite
 from three_nodes import SHARD, ThreeNodes, break_apply, deliver, run_three_nodes, wait_until
 
 OK, FAILED, UNAVAILABLE = 0, 1, 3
@@ -42,7 +43,7 @@ async def nodes(tmp_path: Path) -> AsyncIterator[ThreeNodes]:
         yield result
 
 
-async def check(nodes: ThreeNodes, subcommand: str, *more: str) -> tuple[int, str]:
+async def check(nodes: ThreeNodes | InProcessSite, subcommand: str, *more: str) -> tuple[int, str]:
     """Run a `mailraft check` subcommand and return its exit status and output."""
     server = nodes.map.nodes[next(iter(nodes.running)) - 1].address
     arguments = ("check", subcommand, "--server", server, "--insecure", *more)
@@ -289,3 +290,16 @@ async def test_a_node_runs_one_throttled_audit_at_a_time(
     assert output_text[-1].stored == 5
     assert sum(rows for rows, _ in throttled) >= 10
     assert {rows_per_s for _, rows_per_s in throttled} == {10}
+
+
+@pytest.mark.slow
+async def test_the_only_replica_of_a_shard_matches(tmp_path: Path) -> None:
+    """There is nothing to compare it with, which is no reason to report it as behind."""
+    site = InProcessSite(tmp_path, fixed_port=True)
+    site.map.ClearField("meta")  # This node has no control plane.
+    async with site:
+        await site.connect().create_account("alice")
+        await site.settle()
+        [replica] = site.running[1].replicas()
+        expected = f"s{replica.group} @{replica.applied_index}: 1/1 match\n"
+        assert await check(site, "hash") == (OK, expected)
