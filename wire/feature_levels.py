@@ -209,6 +209,8 @@ TARGET_POINTERS = 8
 DIVERGENCE_POINTS = 8
 # The cluster map shows an unfinished restore, which can install the shards of a backup.
 CLUSTER_RESTORE = 10
+# A new account numbers its messages and mailboxes from the clock, and a copy above its source.
+UNIQUE_IDS = 10
 
 # A node sends its feature level under this key in the response to a Hello.
 _METADATA_KEY = "mailraft-feature-level"
@@ -418,6 +420,10 @@ GATED: Mapping[str, int] = MappingProxyType(
         "mailraft.internal.v1.DeleteMailbox.keep_tombstone": MAILBOX_TOMBSTONES,
         "mailraft.internal.v1.MailboxTombstone": MAILBOX_TOMBSTONES,
         "mailraft.internal.v1.DivergencePointRecord": DIVERGENCE_POINTS,
+        "mailraft.internal.v1.CreateAccount.first_message": UNIQUE_IDS,
+        "mailraft.internal.v1.CreateAccount.first_mailbox": UNIQUE_IDS,
+        "mailraft.internal.v1.DeleteAccount.record_next_mailbox": UNIQUE_IDS,
+        "mailraft.internal.v1.AccountTombstone.next_mailbox": UNIQUE_IDS,
         "mailraft.internal.v1.ChoreKind.CHORE_KIND_PURGE_MAILBOX": MAILBOX_TOMBSTONES,
         "mailraft.internal.v1.UndeleteMessages.ignore_quota": IGNORE_QUOTA,
         "mailraft.internal.v1.Command.adjust_clock": CLOCK_JUMPS,
@@ -573,6 +579,8 @@ UNGATED: Mapping[str, str] = MappingProxyType(
         "mailraft.internal.v1.RecoveryService.DropCopies": "operator tools work without it",
         "mailraft.internal.v1.RecoveryService.ListCopiedMail": "the copy counts as unchecked",
         "mailraft.internal.v1.BackupService.ReadDivergencePoints": "older nodes record none",
+        "mailraft.internal.v1.CreateRestoredRequest.next_message": "its handler checks the level",
+        "mailraft.internal.v1.CreateRestoredRequest.next_mailbox": "its handler checks the level",
         "mailraft.internal.v1.AppendEntries.replicated_index": "only witnesses use it",
         "mailraft.internal.v1.AppendEntries.base_configuration": "only witnesses use it",
         "mailraft.internal.v1.AppendReply.replicated_index": "only witnesses use it",

@@ -143,7 +143,6 @@ def parse_mailbox_id(text: str) -> int:
     return _parse_id(text, "F", "mailbox")
 
 
-@functools.lru_cache(maxsize=4096)  # All accounts number their messages alike.
 def format_message_id(number: int) -> str:
     return "M" + _encode_base32(number)
 
@@ -152,7 +151,6 @@ def parse_message_id(text: str) -> int:
     return _parse_id(text, "M", "message")
 
 
-@functools.lru_cache(maxsize=4096)
 def format_thread_id(number: int) -> str:
     return "T" + _encode_base32(number)
 
@@ -248,6 +246,13 @@ def _decode_token(token: str, token_type: str) -> bytes:
 def _encode_base32(number: int) -> str:
     if not 0 <= number <= UINT64_MAX:
         raise ValueError(f"not an unsigned 64-bit number: {number}")
+    if number < 1024:
+        return _PAIRS[number] if number >= 32 else _DIGITS[number]
+    return _encode_leading_digits(number >> 10) + _PAIRS[number & 1023]
+
+
+@functools.lru_cache(maxsize=4096)  # The IDs of an account differ mostly in their last two digits.
+def _encode_leading_digits(number: int) -> str:
     digits = ""
     while number >= 1024:
         number, pair = divmod(number, 1024)

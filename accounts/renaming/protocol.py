@@ -310,6 +310,7 @@ class AccountRename:
         if former := self.former_address:
             await former.redirect_aliases(self._client)
         mark = CopyMark(self.old, source.incarnation)
+        counters = await self._client.get_id_counters(self.old)
         copy = await self._client.create_account(
             self.new,
             max_bytes=0,  # The quota comes last, because the old account may exceed it.
@@ -318,6 +319,7 @@ class AccountRename:
             replaced_alias_targets=replaced,
             # With clock skew, this could also detach the targets that the rename writes next.
             new_owner=bool(former and (former.ambiguous or former.warnings)),
+            source_counters=counters,
         )
         if source.disabled:
             await self._client.disable_account(self.new)

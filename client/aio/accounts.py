@@ -26,6 +26,7 @@ class AccountCalls(ClientBase):
         replaced_alias_targets: Sequence[str] = (),
         new_owner: bool = False,
         quota_domain: str = "",
+        source_counters: account_pb2.IdCounters | None = None,
         **args: Unpack[WriteArgs],
     ) -> account_pb2.Account:
         """Create an account with its INBOX, and return the account.
@@ -36,7 +37,9 @@ class AccountCalls(ClientBase):
         alias whose targets equal `replaced_alias_targets`, the account replaces it atomically
         (feature level 5). With `new_owner`, other aliases that name it do not deliver to the
         account (feature level 6). `quota_domain` names the account's stored domain, whose default
-        quota then replaces that of the cluster (feature level 6).
+        quota then replaces that of the cluster (feature level 6). If the account is to hold a copy
+        of another one, `source_counters` from `get_id_counters` keep it from reusing the IDs of
+        that source (feature level 10).
 
         Raises AccountExistsError.
         """
@@ -47,6 +50,7 @@ class AccountCalls(ClientBase):
             replaced_alias_targets=replaced_alias_targets,
             new_owner=new_owner,
             quota_domain=quota_domain,
+            source_counters=source_counters,
         )
         response: account_pb2.CreateAccountResponse = await self._write(request, args)
         return calls.require_level_met(response.served, with_incarnation(response.account))
@@ -56,6 +60,17 @@ class AccountCalls(ClientBase):
         request = account_pb2.GetAccountRequest(account_id=account_id)
         response: account_pb2.GetAccountResponse = await self._read(request, args)
         return with_incarnation(response.account)
+
+    async def get_id_counters(
+        self, account_id: str, **args: Unpack[ReadArgs]
+    ) -> account_pb2.IdCounters:
+        """Return the counters of an account's IDs, which `create_account` takes for a copy.
+
+        Raises AccountNotFoundError.
+        """
+        request = account_pb2.GetAccountRequest(account_id=account_id)
+        response: account_pb2.GetAccountResponse = await self._read(request, args)
+        return response.id_counters
 
     async def list_accounts(
         self,

@@ -24,7 +24,7 @@ from mailraft.node.admin.last_backup import LastBackupTime
 from mailraft.node.admin.store_tokens import StoreTokens
 from mailraft.node.cold.access import ColdAccess, ColdOptions
 from mailraft.node.cold.readiness import RunInThread
-from mailraft.node.common.interfaces import Entry, GroupId, LogCorruptError, View
+from mailraft.node.common.interfaces import ClusterView, Entry, GroupId, LogCorruptError, View
 from mailraft.node.common.throttle import BackgroundBudget, Throttle
 from mailraft.node.consensus.messages import entry_to_wire
 from mailraft.node.engine import keys
@@ -38,10 +38,12 @@ from mailraft.node.replica.shard import Replica
 from mailraft.node.runtime.loop import Runtime, now_s
 from mailraft.node.runtime.snapshot_frames import end_to_wire, pack_to_wire
 from mailraft.node.services import convert, validate
+from mailraft.node.services.accounts import first_ids
 from mailraft.node.services.names.pointers import prepare_name
 from mailraft.node.services.writing import mutations
 from mailraft.v1 import common_pb2
-from mailraft.wire import errors
+from mailraft.v1.account_pb2 import IdCounters
+from mailraft.wire import errors, feature_levels
 from mailraft.wire.slots import compute_slot
 
 # The limit of one read step of the log.
@@ -57,6 +59,9 @@ Context = grpc.aio.ServicerContext[Any, Any]
 
 class BackupHost(Protocol):
     """The methods of the storage node that BackupService uses."""
+
+    @property
+    def cluster(self) -> ClusterView: ...
 
     def replica_for_account(self, account_id: str) -> Replica: ...
 
@@ -365,6 +370,8 @@ class BackupService(backup_service_pb2_grpc.BackupServiceServicer):
     async def _create(self, request: pb.CreateRestoredRequest) -> None:
         validate.check_account_id(request.account_id)
         validate.check_request_id(request.request_id)
+        source = IdCounters(next_message=request.next_message, next_mailbox=request.next_mailbox)
+        first_ids.check_source(source)
         action = command_pb2.CreateAccount(
             account_id=request.account_id,
             quota_bytes=request.quota_bytes,
@@ -382,6 +389,8 @@ class BackupService(backup_service_pb2_grpc.BackupServiceServicer):
             ),
             create_account=action,
         )
+        if self._node.cluster.feature_level >= feature_levels.UNIQUE_IDS:
+            first_ids.set_first_numbers(command.create_account, source, command.time_ms)
         deadline_s = now_s() + PROPOSE_S
         command.create_account.pointer_round = await prepare_name(
             self._node, request.account_id, deadline_s, list_forwarding_targets(action.attributes)

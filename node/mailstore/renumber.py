@@ -4,7 +4,7 @@ The lost log entries may have assigned MODSEQs, UIDs, message numbers and mailbo
 were assigned again, they would mean different messages to a client that has cached them and to a
 restore from backup. Every counter is therefore raised above the values that may have been lost, and
 earlier states are rejected as too old. An account that existed only in lost entries is created
-again as a new incarnation, whose counters start at 1.
+again as a new incarnation, whose counters start like those of any new account.
 """
 
 from __future__ import annotations
@@ -26,9 +26,10 @@ UID_VALIDITIES_LOST_MAX = 1 << 16
 def compute_effects(view: View, floor: int) -> tuple[Effect, ...]:
     """Return the writes that raise the counters of all accounts in a shard.
 
-    MODSEQs and message numbers are raised to `floor`, which the lost entries cannot have reached.
-    UIDs and mailbox numbers have only 32 bits, so they are raised by the number of values that may
-    have been lost. The writes also end the current history of the shard's cold storage.
+    MODSEQs and message numbers are raised to `floor`, which the lost entries cannot have reached,
+    or by `floor` if they are higher already. UIDs and mailbox numbers have only 32 bits, so they
+    are raised by the number of values that may have been lost. The writes also end the current
+    history of the shard's cold storage.
     """
     counters = (Put(key, value) for key, value in _renumber_rows(view, floor))
     return (*counters, *forced_recovery.end_history(view))
@@ -56,7 +57,8 @@ def _renumber_rows(view: View, floor: int) -> Iterator[tuple[bytes, bytes]]:
         prefix = key[: keys.ACCOUNT_HEADER_BYTES + key[2]]
         start = keys.prefix_end(prefix)
         if key == keys.account_record(prefix):
-            modseq = _raise_modseq(record_pb2.AccountRecord.FromString(stored).modseq, floor)
+            account = record_pb2.AccountRecord.FromString(stored)
+            modseq = _raise_wide_counter(account.modseq, floor)
             yield key, _renumber_account(stored, floor, modseq)
             end = keys.mailbox_name(prefix, 0)
             for mailbox, value in rows:
@@ -68,18 +70,19 @@ def _renumber_rows(view: View, floor: int) -> Iterator[tuple[bytes, bytes]]:
             yield keys.tombstone(prefix), _renumber_tombstone(tombstone, floor)
 
 
-def _raise_modseq(modseq: int, floor: int) -> int:
-    """Return a MODSEQ that is higher than any that the lost log entries can have assigned.
+def _raise_wide_counter(number: int, floor: int) -> int:
+    """Return a MODSEQ or a message number above all that the lost log entries can have assigned.
 
-    An import that preserved UIDs may already have raised the account's MODSEQ above the floor.
+    The counter may be above the floor already: message numbers start at the clock, and so does the
+    MODSEQ after an import that preserved UIDs.
     """
-    return floor if modseq < floor else modseq + floor
+    return floor if number < floor else number + floor
 
 
 def _renumber_account(stored: bytes, floor: int, modseq: int) -> bytes:
     record = record_pb2.AccountRecord.FromString(stored)
     record.modseq = record.trimmed_modseq = modseq
-    record.next_message = floor
+    record.next_message = _raise_wide_counter(record.next_message, floor)
     record.next_mailbox = _raise_counter(record.next_mailbox, MAILBOXES_LOST_MAX)
     record.last_uid_validity = _raise_counter(record.last_uid_validity, UID_VALIDITIES_LOST_MAX)
     # Earlier changes can no longer be requested. Their records are removed by the next scheduled
@@ -97,8 +100,10 @@ def _renumber_mailbox(stored: bytes, modseq: int) -> bytes:
 
 def _renumber_tombstone(stored: bytes, floor: int) -> bytes:
     record = record_pb2.AccountTombstone.FromString(stored)
-    record.next_message = floor
+    record.next_message = _raise_wide_counter(record.next_message, floor)
     record.last_uid_validity = _raise_counter(record.last_uid_validity, UID_VALIDITIES_LOST_MAX)
+    if record.next_mailbox:  # A lower feature level must not store this field.
+        record.next_mailbox = _raise_counter(record.next_mailbox, MAILBOXES_LOST_MAX)
     return record.SerializeToString(deterministic=True)
 
 

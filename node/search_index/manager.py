@@ -293,7 +293,9 @@ class SearchIndex:
         if not is_usable or lookup.unindexed_count:
             self._wanted = replica.group, prefix
             shard.expedite(prefix)
-        unindexed_count = lookup.unindexed_count if is_usable else snapshot.record.next_message
+        unindexed_count = snapshot.record.used_messages + snapshot.record.kept_messages
+        if is_usable:  # The lookup counts numbers, which do not start at 1 and may have gaps.
+            unindexed_count = min(unindexed_count, lookup.unindexed_count)
         if unindexed_count >= URGENT_MESSAGES_MIN:
             self._throttle.note_urgency()
         return lookup if is_usable else None

@@ -311,8 +311,8 @@ MUTANTS = (
         18,
         "a recreated account is a later incarnation",
         "accounts.accounts",
-        "max(context.entry_index, tombstone.creation_index + 1)",
-        "context.entry_index",
+        "max(record.creation_index, tombstone.creation_index + 1)",
+        "record.creation_index",
         "deleting_accounts::a_recreated_account_starts_above_the_old_counters",
     ),
     Mutant(

@@ -279,7 +279,7 @@ def test_a_reply_does_not_reveal_a_hidden_message_id(desk, copies):
     """Neither MODSEQs nor the pages of ListChanges show whether a reply has caused a merge."""
 
     def observe(account, guess):
-        account.add(account.done, "secret")
+        first = tokens.parse_message_id(account.add(account.done, "secret").message_id)
         account.grant(account.inbox)
         for _ in range(copies):
             account.add(account.inbox, "a")
@@ -288,6 +288,9 @@ def test_a_reply_does_not_reveal_a_hidden_message_id(desk, copies):
         page = account.bob.list_changes(account.name, state, page_size=1)
         position = tokens.decode_state(page.new_state).position
         modseqs = [each.modseq for each in account.bob.list_messages(account.name).messages]
+        for change in page.changes:  # Each account counts its messages from another number.
+            for ids in (change.created, change.updated, change.destroyed):
+                ids[:] = [f"{each[0]}{int(each[1:], 32) - first}" for each in ids]
         return modseqs, list(page.changes), position
 
     assert observe(desk, "secret") == observe(HelpDesk(desk.mail), "unknown")

@@ -3,7 +3,8 @@
 Calls of one batch are sent sequentially, and their UIDs refer to the UIDVALIDITY from before the
 first call. Each driver has its own accounts and its own time base: START_MS in a test corresponds
 to the time at which the driver was created. Many drivers can therefore run in turn against one
-server whose clock never moves backwards.
+server whose clock never moves backwards. A test sees the IDs of each account as if they counted
+from 1, as they do in a state machine whose commands name no first numbers.
 """
 
 from __future__ import annotations
@@ -12,7 +13,9 @@ import asyncio
 import dataclasses
 import itertools
 import time
+from collections import defaultdict
 from collections.abc import Awaitable, Callable, Coroutine, Iterator, Sequence
+from contextlib import suppress
 from typing import Any, Protocol, TypeVar
 
 import grpc_outcomes as seen
@@ -26,10 +29,11 @@ from grpc_requests import (
     message_ids,
     state_token,
 )
+from id_numbering import IdNumbering
 from mailraft.client import AsyncClient, Consistency, MessageOrder, ObjectType
 from mailraft.client.calls import build_write_options
 from mailraft.client.results import build_receipt
-from mailraft.v1 import blob_pb2, mailbox_pb2
+from mailraft.v1 import account_pb2, blob_pb2, mailbox_pb2
 from mailraft.wire import errors
 
 T = TypeVar("T")
@@ -81,6 +85,7 @@ class GrpcDriver:
         self._clock_offset_ms = server.now_ms() - d.START_MS
         # The UIDVALIDITY that was sent with each call that may be retried.
         self._sent_validities: dict[tuple[d.Call, str], int] = {}
+        self._numberings = defaultdict[str, IdNumbering](IdNumbering)  # By the server's name.
         # Reads alternate between session and linearizable consistency.
         self._consistency_levels: Iterator[Consistency] = itertools.cycle(
             (Consistency.SESSION, Consistency.LINEARIZABLE)
@@ -89,6 +94,12 @@ class GrpcDriver:
     def name(self, account: str) -> str:
         """Return the account ID under which the server knows this driver's account."""
         return self._prefix + account if account else account
+
+    def _get_numbering(self, account: str) -> IdNumbering:
+        return self._numberings[self.name(account)]
+
+    def _get_mailbox_id(self, account: str, mailbox: str) -> str:
+        return self._get_numbering(account).to_node(mailbox_id(mailbox))
 
     def set_clock(self, time_ms: int) -> None:
         self._server.set_clock(time_ms + self._clock_offset_ms)
@@ -119,10 +130,11 @@ class GrpcDriver:
         known = self._sent_validities.get((call, selector.mailbox))
         if known is not None:  # a retry must be identical to the original request
             return known
+        account = call.account  # type: ignore[union-attr]  # it has messages
         try:
             found = await self._client.get_mailbox(
-                self.name(call.account),  # type: ignore[union-attr]  # it has messages
-                mailbox_id(selector.mailbox),
+                self.name(account),
+                self._get_mailbox_id(account, selector.mailbox),
                 consistency=next(self._consistency_levels),
             )
         except errors.MailraftError as error:
@@ -149,10 +161,14 @@ class GrpcDriver:
     async def _deliver(self, call: d.Deliver, request_id: bytes) -> d.Outcome:
         to = tuple(dataclasses.replace(one, account=self.name(one.account)) for one in call.to)
         delivery = build_delivery(dataclasses.replace(call, to=to), request_id)
+        for recipient in delivery.recipients:
+            self._numberings[recipient.account_id].translate_request(recipient)
         client = self._client
         end_s = time.monotonic() + client._get_deadline_s({})
         dispatcher = await client._transport.connect(end_s)
         result = await dispatcher.deliver(delivery, build_write_options({}, {}), end_s)
+        for recipient, outcome in zip(delivery.recipients, result.recipients, strict=False):
+            outcome.CopyFrom(self._numberings[recipient.account_id].translate_response(outcome))
         receipt = build_receipt(delivery, result)
         for each in receipt.recipients:
             client.session.observe(each.account_id, each.state)
@@ -169,7 +185,11 @@ class GrpcDriver:
         named: SingleAccountCall = dataclasses.replace(call, account=self.name(call.account))
         if isinstance(named, d.Undelete) and named.since_ms:
             named = dataclasses.replace(named, since_ms=named.since_ms + self._clock_offset_ms)
-        request = build_request(named, validity)
+        numbering = self._numberings[named.account]
+        request = numbering.translate_request(build_request(named, validity))
+        if isinstance(call, d.DeleteAccount):
+            with suppress(errors.AccountNotFoundError, errors.BadFieldError):
+                numbering.last = (await self._read_account(named.account)).id_counters
         args: dict[str, Any] = {"request_id": request_id}
         state = getattr(call, "if_in_state", None)
         if isinstance(state, d.State):
@@ -177,7 +197,18 @@ class GrpcDriver:
         reply = await self._client._write(request, args)  # type: ignore[arg-type]  # WriteArgs
         if isinstance(call, d.DeleteAccount):
             self._client.session.forget(named.account)
-        return seen.to_outcome(reply)
+        if isinstance(call, d.CreateAccount):
+            with suppress(errors.AccountNotFoundError):  # The call may be a late retry.
+                created = await self._read_account(named.account)
+                if created.account.incarnation != numbering.incarnation:
+                    numbering.start(created.account.incarnation, created.id_counters)
+        return seen.to_outcome(numbering.translate_response(reply))
+
+    async def _read_account(self, name: str) -> account_pb2.GetAccountResponse:
+        request = account_pb2.GetAccountRequest(account_id=name)
+        response: account_pb2.GetAccountResponse
+        response = await self._client._read(request, {"consistency": Consistency.LINEARIZABLE})
+        return response
 
     # ---- reads
 
@@ -199,6 +230,7 @@ class GrpcDriver:
                     account_id=self.name(account), page_size=2, page_token=token
                 )
                 reply = await self._client._read(request, {})
+                reply = self._get_numbering(account).translate_response(reply)
                 found += map(seen.to_mailbox, reply.mailboxes)
                 token = reply.next_page_token
                 if not token:
@@ -208,11 +240,12 @@ class GrpcDriver:
 
     def message(self, account: str, message: str) -> d.ObservedMessage | d.RejectedCall:
         async def read() -> d.ObservedMessage:
-            (number,) = message_ids([message])
+            numbering = self._get_numbering(account)
+            (number,) = map(numbering.to_node, message_ids([message]))
             found = await self._client.get_message(
                 self.name(account), number, consistency=next(self._consistency_levels)
             )
-            return seen.to_message(found)
+            return seen.to_message(numbering.translate_response(found))
 
         return self._read_or_rejection(read)
 
@@ -225,14 +258,15 @@ class GrpcDriver:
             while True:
                 page = await self._client.list_messages(
                     self.name(account),
-                    mailbox_id(mailbox),
+                    self._get_mailbox_id(account, mailbox),
                     page_token=token,
                     order=_ORDERS[order],
                     page_size=page_size,
                     consistency=next(self._consistency_levels),
                 )
                 assert len(page.messages) <= page_size
-                found += [seen.to_message(each, mailbox) for each in page.messages]
+                listed = map(self._get_numbering(account).translate_response, page.messages)
+                found += [seen.to_message(each, mailbox) for each in listed]
                 token = page.next_page_token
                 if not token:
                     return found
@@ -240,7 +274,7 @@ class GrpcDriver:
         return self._server.wait(read())
 
     def uids(self, account: str, mailbox: str) -> Sequence[tuple[int, int]]:
-        found = self._client.list_uids(self.name(account), mailbox_id(mailbox))
+        found = self._client.list_uids(self.name(account), self._get_mailbox_id(account, mailbox))
         return list(self._server.wait(found))
 
     def fetch(self, account: str, blob: str) -> bytes | d.RejectedCall:
@@ -272,7 +306,7 @@ class GrpcDriver:
                     page_size=CHANGES_PAGE,
                     consistency=next(self._consistency_levels),
                 )
-                found.append(seen.to_change(page))
+                found.append(seen.to_change(self._get_numbering(account).translate_response(page)))
                 token = page.new_state
                 if not page.more:
                     return found

@@ -464,7 +464,10 @@ def _require_default_accounts(request: Any) -> None:
     """
     is_batch = isinstance(request, batch_pb2.ExecuteRequest)
     creations = [item.create_account for item in request.items] if is_batch else [request]
-    if any(each.account.ByteSize() or each.replaced_alias_targets for each in creations):
+    if any(
+        each.account.ByteSize() or each.replaced_alias_targets or each.source_counters.ByteSize()
+        for each in creations
+    ):
         raise errors.MethodNotAllowedError(
             "the role gateway may create accounts only with the default settings"
         )

@@ -267,6 +267,9 @@ async def create_account_from(
             max_messages=saved.quota.max_messages,
             attributes=attributes,
             undelete_window_ms=record.undelete_window_ms,
+            source_counters=account_pb2.IdCounters(
+                next_message=record.next_message, next_mailbox=record.next_mailbox
+            ),
         )
     request = pb.CreateRestoredRequest(
         account_id=name,
@@ -278,6 +281,8 @@ async def create_account_from(
         restore_epoch=max(record.restore_epoch + 1, int(time.time())),
         last_uid_validity=record.last_uid_validity,
         request_id=request_ids.next(),
+        next_message=record.next_message,
+        next_mailbox=record.next_mailbox,
     )
     await target.nodes.create_restored(request)
     return await target.client.get_account(name, consistency=Consistency.LINEARIZABLE)

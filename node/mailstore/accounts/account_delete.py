@@ -51,6 +51,8 @@ def delete(context: CommandContext, command: command_pb2.DeleteAccount) -> comma
         deleted_ms=context.now_ms,
         clearing=True,
     )
+    if command.record_next_mailbox:
+        tombstone.next_mailbox = record.next_mailbox
     state = to_account_state(record)
     deletion = feed_pb2.FeedObject(
         object=record_pb2.OBJECT_KIND_ACCOUNT, change=record_pb2.CHANGE_KIND_DESTROYED

@@ -57,24 +57,26 @@ def create_account(
             edited.deleted_ms = context.now_ms if command.new_owner else 0
     record = record_pb2.AccountRecord(
         format=rules.FORMAT,
-        creation_index=context.entry_index,
+        creation_index=max(context.entry_index, command.first_message),
         created_ms=context.now_ms,
         quota_bytes=command.quota_bytes,
         quota_messages=command.quota_messages,
         next_mailbox=INBOX,
-        next_message=1,
+        next_message=max(1, command.first_message),
         attributes=build_attributes(context, ACCOUNT_KINDS, command.attributes),
         undelete_window_ms=command.undelete_window_ms,
         restore_epoch=command.restore_epoch,
         last_uid_validity=command.last_uid_validity,
     )
+    first_mailbox = command.first_mailbox
     if tombstone is not None:
         record.restore_epoch = max(command.restore_epoch, tombstone.restore_epoch)
         # An account that is deleted and recreated within one log entry must still be a new
         # incarnation.
-        record.creation_index = max(context.entry_index, tombstone.creation_index + 1)
+        record.creation_index = max(record.creation_index, tombstone.creation_index + 1)
         record.last_uid_validity = max(command.last_uid_validity, tombstone.last_uid_validity)
-        record.next_message = tombstone.next_message
+        record.next_message = max(command.first_message, tombstone.next_message)
+        first_mailbox = max(first_mailbox, tombstone.next_mailbox)
     context.txn.put(key, record)
     account = AccountChange(context, prefix, record)
     record.object_modseq = account.modseq
@@ -83,6 +85,7 @@ def create_account(
         name="INBOX", role=common_pb2.MAILBOX_ROLE_INBOX, subscribed=True
     )
     _add_mailbox(account, inbox)
+    record.next_mailbox = max(record.next_mailbox, first_mailbox)
     state = account.close()
     return command_pb2.Reply(format=rules.FORMAT, account=record, state=state)
 

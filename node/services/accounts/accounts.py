@@ -14,7 +14,7 @@ from mailraft.node.mailstore.queries import logins, queries
 from mailraft.node.mailstore.rights import grants
 from mailraft.node.replica.shard import Replica
 from mailraft.node.services import convert, read_levels, stale_routes, validate
-from mailraft.node.services.accounts import scoped_listing
+from mailraft.node.services.accounts import first_ids, scoped_listing
 from mailraft.node.services.accounts.domain_quota import apply_domain_quota
 from mailraft.node.services.accounts.logins import check_alias_targets
 from mailraft.node.services.accounts.updates import commit_update
@@ -25,7 +25,7 @@ from mailraft.node.services.reading import documents
 from mailraft.node.services.writing import mutations
 from mailraft.v1 import account_pb2 as pb
 from mailraft.v1 import error_pb2
-from mailraft.wire import errors, metadata, tokens
+from mailraft.wire import errors, feature_levels, metadata, tokens
 from mailraft.wire.name_search import is_internal_account
 from mailraft.wire.reserved_attributes import ACCOUNT_KINDS
 from mailraft.wire.server import access
@@ -61,6 +61,7 @@ class AccountHandler:
         validate.check_attributes(account.attributes, "account.attributes", ACCOUNT_KINDS)
         if request.replaced_alias_targets:
             check_alias_targets(request.replaced_alias_targets, "replaced_alias_targets")
+        first_ids.check_source(request.source_counters)
         action = command_pb2.CreateAccount(
             account_id=request.account_id,
             quota_bytes=account.quota.max_bytes,
@@ -85,6 +86,8 @@ class AccountHandler:
             call.deadline_s,
             list_forwarding_targets(action.attributes),
         )
+        if call.node.cluster.feature_level >= feature_levels.UNIQUE_IDS:
+            first_ids.set_first_numbers(action, request.source_counters, call.node.stamp_ms())
         result = await mutations.commit_action(
             request, call, "create_account", action, request_fingerprint=fingerprint
         )
@@ -119,7 +122,12 @@ class AccountHandler:
         snapshot.served.index = snapshot.replica.applied_index
         if call.authorize_read is not None:
             call.authorize_read(snapshot.replica.view)
-        return pb.GetAccountResponse(state=state, served=snapshot.served, account=account)
+        counters = pb.IdCounters(
+            next_message=snapshot.account.next_message, next_mailbox=snapshot.account.next_mailbox
+        )
+        return pb.GetAccountResponse(
+            state=state, served=snapshot.served, account=account, id_counters=counters
+        )
 
     async def describe(
         self, replica: Replica, account_id: str, call: HandlerCall
@@ -163,8 +171,9 @@ class AccountHandler:
         action = command_pb2.DeleteAccount(
             account_id=request.account_id, force=request.force, alias_target=request.alias_target
         )
-        # The round is not part of the fingerprint, because it may change before a retry.
+        # The round and the level are not part of the fingerprint, because a retry may find others.
         fingerprint = mutations.fingerprint_action("delete_account", action)
+        action.record_next_mailbox = call.node.cluster.feature_level >= feature_levels.UNIQUE_IDS
         if request.alias_target:
             action.pointer_round = await prepare_targets(
                 call.node, request.account_id, call.deadline_s, [request.alias_target]

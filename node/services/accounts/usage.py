@@ -84,9 +84,9 @@ class UsageCalculator:
         self, account_id: str, record: record_pb2.AccountRecord
     ) -> _DeletedMailboxCounts:
         # Deleting any mailbox can leave more messages only in deleted mailboxes, so counting
-        # restarts whenever the total number of deleted mailboxes changes.
-        deleted_count = record.next_mailbox - record.mailbox_count
-        version = record.restore_epoch, record.creation_index, deleted_count
+        # restarts whenever the number of unused mailbox numbers changes.
+        unused_count = record.next_mailbox - record.mailbox_count
+        version = record.restore_epoch, record.creation_index, unused_count
         counts = self._counted.get(account_id)
         if counts is None or counts.version != version:
             counts = self._counted[account_id] = _DeletedMailboxCounts(version)

@@ -299,6 +299,7 @@ class CreateAccountRequest(_message.Message):
     REPLACED_ALIAS_TARGETS_FIELD_NUMBER: _builtins.int
     NEW_OWNER_FIELD_NUMBER: _builtins.int
     QUOTA_DOMAIN_FIELD_NUMBER: _builtins.int
+    SOURCE_COUNTERS_FIELD_NUMBER: _builtins.int
     account_id: _builtins.str
     request_id: _builtins.bytes
     new_owner: _builtins.bool
@@ -326,6 +327,14 @@ class CreateAccountRequest(_message.Message):
         level 5. A gateway must leave it empty.
         """
 
+    @_builtins.property
+    def source_counters(self) -> Global___IdCounters:
+        """If the account is to hold a copy of another one, the `id_counters` that GetAccount returns for
+        that source. No ID of the source then names a message, a thread or a mailbox of the copy, apart
+        from the INBOX, even if a clock is wrong. It is ignored below feature level 10. A gateway must
+        leave it empty.
+        """
+
     def __init__(
         self,
         *,
@@ -336,14 +345,41 @@ class CreateAccountRequest(_message.Message):
         replaced_alias_targets: _abc.Iterable[_builtins.str] | None = ...,
         new_owner: _builtins.bool = ...,
         quota_domain: _builtins.str = ...,
+        source_counters: Global___IdCounters | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["account", b"account", "write_options", b"write_options"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["account", b"account", "source_counters", b"source_counters", "write_options", b"write_options"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["account", b"account", "account_id", b"account_id", "new_owner", b"new_owner", "quota_domain", b"quota_domain", "replaced_alias_targets", b"replaced_alias_targets", "request_id", b"request_id", "write_options", b"write_options"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["account", b"account", "account_id", b"account_id", "new_owner", b"new_owner", "quota_domain", b"quota_domain", "replaced_alias_targets", b"replaced_alias_targets", "request_id", b"request_id", "source_counters", b"source_counters", "write_options", b"write_options"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___CreateAccountRequest: _TypeAlias = CreateAccountRequest  # noqa: Y015
+
+@_typing.final
+class IdCounters(_message.Message):
+    """The counters from which an account forms its next IDs. They are meant only for
+    CreateAccountRequest.source_counters, and do not tell how many objects an account has had.
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NEXT_MESSAGE_FIELD_NUMBER: _builtins.int
+    NEXT_MAILBOX_FIELD_NUMBER: _builtins.int
+    next_message: _builtins.int
+    next_mailbox: _builtins.int
+    def __init__(
+        self,
+        *,
+        next_message: _builtins.int = ...,
+        next_mailbox: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["next_mailbox", b"next_mailbox", "next_message", b"next_message"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___IdCounters: _TypeAlias = IdCounters  # noqa: Y015
 
 @_typing.final
 class CreateAccountResponse(_message.Message):
@@ -406,21 +442,27 @@ class GetAccountResponse(_message.Message):
     STATE_FIELD_NUMBER: _builtins.int
     SERVED_FIELD_NUMBER: _builtins.int
     ACCOUNT_FIELD_NUMBER: _builtins.int
+    ID_COUNTERS_FIELD_NUMBER: _builtins.int
     state: _builtins.str
     @_builtins.property
     def served(self) -> _common_pb2.Served: ...
     @_builtins.property
     def account(self) -> Global___Account: ...
+    @_builtins.property
+    def id_counters(self) -> Global___IdCounters:
+        """See CreateAccountRequest.source_counters. Nodes before 1.1.0 omit it."""
+
     def __init__(
         self,
         *,
         state: _builtins.str = ...,
         served: _common_pb2.Served | None = ...,
         account: Global___Account | None = ...,
+        id_counters: Global___IdCounters | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["account", b"account", "served", b"served"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["account", b"account", "id_counters", b"id_counters", "served", b"served"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["account", b"account", "served", b"served", "state", b"state"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["account", b"account", "id_counters", b"id_counters", "served", b"served", "state", b"state"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -403,8 +403,9 @@ def test_changes_name_only_what_a_delegate_can_see(mail, owner):
     assert not list_changes_of(lambda: rename(owner.hidden.id, name="a"))
     assert list_changes_of(lambda: rename(owner.target.id, name="b")) == [owner.target.id]
     owner.grant(None, "l")
-    assert list_changes_of(lambda: mail.create_mailbox(owner.name, "new")) == ["F5"]
-    assert list_changes_of(lambda: mail.delete_mailbox(owner.name, "F5")) == ["F5"]
+    [created] = list_changes_of(lambda: mail.create_mailbox(owner.name, "new"))
+    assert created == mail.find_mailbox(owner.name, "new").id
+    assert list_changes_of(lambda: mail.delete_mailbox(owner.name, created)) == [created]
     move = functools.partial(mail.move_messages, owner.name, owner.shared.uids, owner.hidden.id)
     assert sorted(list_changes_of(move)) == [owner.shared.id, owner.shared.message]
 

@@ -369,6 +369,7 @@ async def test_a_gateway_creates_only_default_accounts(ports: ServingPorts) -> N
         async with AsyncClient(address, certs=ports.certs, name="gateway") as gateway:
             for initial in (
                 {"max_bytes": 0},
+                {"source_counters": account_pb2.IdCounters(next_mailbox=5)},
                 {"attributes": {"mailraft.forward": "x@example.com"}},
             ):
                 with pytest.raises(errors.MethodNotAllowedError, match="default settings"):

@@ -64,7 +64,7 @@ async def test_the_service_restores_what_it_has(tmp_path: Path) -> None:
         backup_options = ("--store", str(site.store), *connect_as("backup"))
         async with cluster.client(deadline_s=30) as client:
             await client.create_account("alice")
-            await client.deliver(saved, to=["alice"])
+            [stored] = (await client.deliver(saved, to=["alice"])).recipients
             await commands.run("backup", "create", *backup_options)
             await client.deliver(unsaved, to=["alice"])
         await site.mailraft("check", "hash")  # Every replica now has both messages.
@@ -91,4 +91,4 @@ async def test_the_service_restores_what_it_has(tmp_path: Path) -> None:
         assert await list_lost_subjects(site) == ["unsaved"]
         assert list_backups(DirectoryStore(site.store))[-1].omitted_bodies == 1
         async with cluster.client(deadline_s=30) as client:
-            assert await client.fetch_body("alice", "M1") == saved
+            assert await client.fetch_body("alice", stored.message_id) == saved

@@ -106,12 +106,18 @@ class AccountHistory:
             outcome = to_outcome(result)
             if isinstance(call, d.CreateAccount):
                 self.exact = True
+                counters = await self._call_with_retries(
+                    ClientCall("get_id_counters", (self.account,), {}), b""
+                )
                 result = await self._call_with_retries(
                     ClientCall("get_mailbox", (self.account, "INBOX"), {}), b""
                 )
             if isinstance(result, mailbox_pb2.Mailbox):
                 self.uid_validity[result.id] = result.uid_validity
             self._compare(call, client_call, outcome)
+            if isinstance(call, d.CreateAccount):  # The first numbers come from the leader's clock.
+                self.model_account.next_message = counters.next_message
+                self.model_account.next_mailbox = counters.next_mailbox
         finally:
             self._writing = False
             self._settled.set()

@@ -49,7 +49,8 @@ NOT_COPIED = {
     "The copy is a new object.": """
         Account.account_id Account.incarnation Account.created_time_ms
         Account.predecessor_deleted_time_ms Account.recovered_time_ms AccountRecord.restore_epoch
-        AccountRecord.creation_index AccountRecord.created_ms Password.created_time_ms
+        AccountRecord.creation_index AccountRecord.created_ms AccountRecord.next_mailbox
+        Password.created_time_ms
         Alias.created_time_ms Document.modified_time_ms Grant.grantee.incarnation
     """,
     "Versions count the changes of the copy.": """
@@ -192,6 +193,12 @@ async def read_sample(site, name):
     ]
     fields = [field for each in objects for field in list_values(each)]
     values = {path: value for path, value, _ in fields}
+    # A copy has other mailbox IDs, which must lead to the same names.
+    names = {each.id: each.name for each in await mail.list_mailboxes(name)}
+    for path in ("Mailbox.id", "Mailbox.parent_id", "Membership.mailbox_id"):
+        values[path] = names[values[path]]
+    for path in ("MailboxRecord.mailbox", "MailboxRecord.parent"):
+        values[path] = names[tokens.format_mailbox_id(values[path])]
     return values, {path for path, _, is_present in fields if is_present}
 
 

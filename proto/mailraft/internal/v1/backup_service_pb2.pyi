@@ -710,6 +710,8 @@ class CreateRestoredRequest(_message.Message):
     RESTORE_EPOCH_FIELD_NUMBER: _builtins.int
     LAST_UID_VALIDITY_FIELD_NUMBER: _builtins.int
     REQUEST_ID_FIELD_NUMBER: _builtins.int
+    NEXT_MESSAGE_FIELD_NUMBER: _builtins.int
+    NEXT_MAILBOX_FIELD_NUMBER: _builtins.int
     validate_only: _builtins.bool
     """Only checks that the node supports this RPC, and changes nothing."""
     account_id: _builtins.str
@@ -721,6 +723,9 @@ class CreateRestoredRequest(_message.Message):
     last_uid_validity: _builtins.int
     request_id: _builtins.bytes
     """The idempotency key, a UUIDv7."""
+    next_message: _builtins.int
+    """The counters of the account in the backup. See mailraft.v1.CreateAccountRequest.source_counters."""
+    next_mailbox: _builtins.int
     @_builtins.property
     def attributes(self) -> _containers.RepeatedCompositeFieldContainer[_record_pb2.Attribute]: ...
     def __init__(
@@ -735,10 +740,12 @@ class CreateRestoredRequest(_message.Message):
         restore_epoch: _builtins.int = ...,
         last_uid_validity: _builtins.int = ...,
         request_id: _builtins.bytes = ...,
+        next_message: _builtins.int = ...,
+        next_mailbox: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["account_id", b"account_id", "attributes", b"attributes", "last_uid_validity", b"last_uid_validity", "quota_bytes", b"quota_bytes", "quota_messages", b"quota_messages", "request_id", b"request_id", "restore_epoch", b"restore_epoch", "undelete_window_ms", b"undelete_window_ms", "validate_only", b"validate_only"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["account_id", b"account_id", "attributes", b"attributes", "last_uid_validity", b"last_uid_validity", "next_mailbox", b"next_mailbox", "next_message", b"next_message", "quota_bytes", b"quota_bytes", "quota_messages", b"quota_messages", "request_id", b"request_id", "restore_epoch", b"restore_epoch", "undelete_window_ms", b"undelete_window_ms", "validate_only", b"validate_only"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -393,6 +393,8 @@ class CreateAccount(_message.Message):
     REPLACED_ALIAS_TARGETS_FIELD_NUMBER: _builtins.int
     POINTER_ROUND_FIELD_NUMBER: _builtins.int
     NEW_OWNER_FIELD_NUMBER: _builtins.int
+    FIRST_MESSAGE_FIELD_NUMBER: _builtins.int
+    FIRST_MAILBOX_FIELD_NUMBER: _builtins.int
     account_id: _builtins.str
     quota_bytes: _builtins.int
     quota_messages: _builtins.int
@@ -408,6 +410,11 @@ class CreateAccount(_message.Message):
     """The round in which the proposer has stored the pointer to this name. See NamePointersRecord."""
     new_owner: _builtins.bool
     """The alias targets that have reached the replaced alias are not meant for this account."""
+    first_message: _builtins.int
+    """The lowest number of a message, which is also the lowest creation index, and the lowest number
+    of a mailbox other than the INBOX. Without them, the account counts from 1.
+    """
+    first_mailbox: _builtins.int
     @_builtins.property
     def attributes(self) -> _containers.RepeatedCompositeFieldContainer[_record_pb2.Attribute]: ...
     @_builtins.property
@@ -427,10 +434,12 @@ class CreateAccount(_message.Message):
         replaced_alias_targets: _abc.Iterable[_builtins.str] | None = ...,
         pointer_round: _builtins.int = ...,
         new_owner: _builtins.bool = ...,
+        first_message: _builtins.int = ...,
+        first_mailbox: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["account_id", b"account_id", "attributes", b"attributes", "last_uid_validity", b"last_uid_validity", "new_owner", b"new_owner", "pointer_round", b"pointer_round", "quota_bytes", b"quota_bytes", "quota_messages", b"quota_messages", "replaced_alias_targets", b"replaced_alias_targets", "restore_epoch", b"restore_epoch", "undelete_window_ms", b"undelete_window_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["account_id", b"account_id", "attributes", b"attributes", "first_mailbox", b"first_mailbox", "first_message", b"first_message", "last_uid_validity", b"last_uid_validity", "new_owner", b"new_owner", "pointer_round", b"pointer_round", "quota_bytes", b"quota_bytes", "quota_messages", b"quota_messages", "replaced_alias_targets", b"replaced_alias_targets", "restore_epoch", b"restore_epoch", "undelete_window_ms", b"undelete_window_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -757,12 +766,15 @@ class DeleteAccount(_message.Message):
     IF_IN_STATE_FIELD_NUMBER: _builtins.int
     ALIAS_TARGET_FIELD_NUMBER: _builtins.int
     POINTER_ROUND_FIELD_NUMBER: _builtins.int
+    RECORD_NEXT_MAILBOX_FIELD_NUMBER: _builtins.int
     account_id: _builtins.str
     force: _builtins.bool
     alias_target: _builtins.str
     """If not empty, the name becomes an alias with this target."""
     pointer_round: _builtins.int
     """The round in which the proposer has stored the pointers for that target."""
+    record_next_mailbox: _builtins.bool
+    """If true, the command sets AccountTombstone.next_mailbox."""
     @_builtins.property
     def if_object(self) -> Global___AccountState: ...
     @_builtins.property
@@ -776,10 +788,11 @@ class DeleteAccount(_message.Message):
         if_in_state: Global___AccountState | None = ...,
         alias_target: _builtins.str = ...,
         pointer_round: _builtins.int = ...,
+        record_next_mailbox: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["if_in_state", b"if_in_state", "if_object", b"if_object"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["account_id", b"account_id", "alias_target", b"alias_target", "force", b"force", "if_in_state", b"if_in_state", "if_object", b"if_object", "pointer_round", b"pointer_round"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["account_id", b"account_id", "alias_target", b"alias_target", "force", b"force", "if_in_state", b"if_in_state", "if_object", b"if_object", "pointer_round", b"pointer_round", "record_next_mailbox", b"record_next_mailbox"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -293,7 +293,9 @@ class AccountRecord(_message.Message):
     HIGHEST_MERGED_THREAD_FIELD_NUMBER: _builtins.int
     format: _builtins.int
     restore_epoch: _builtins.int
-    """The pair (restore epoch, log index of the creation) orders the incarnations of an account ID."""
+    """The pair (restore epoch, creation index) orders the incarnations of an account ID. The creation
+    index is at least the log index of the creation, and at least CreateAccount.first_message.
+    """
     creation_index: _builtins.int
     created_ms: _builtins.int
     modseq: _builtins.int
@@ -388,6 +390,7 @@ class AccountTombstone(_message.Message):
     NEXT_MESSAGE_FIELD_NUMBER: _builtins.int
     DELETED_MS_FIELD_NUMBER: _builtins.int
     CLEARING_FIELD_NUMBER: _builtins.int
+    NEXT_MAILBOX_FIELD_NUMBER: _builtins.int
     format: _builtins.int
     restore_epoch: _builtins.int
     creation_index: _builtins.int
@@ -397,6 +400,8 @@ class AccountTombstone(_message.Message):
     deleted_ms: _builtins.int
     clearing: _builtins.bool
     """True while the account's messages are still being removed. The ID cannot be reused until then."""
+    next_mailbox: _builtins.int
+    """0 if the account was deleted below feature level 10."""
     def __init__(
         self,
         *,
@@ -408,10 +413,11 @@ class AccountTombstone(_message.Message):
         next_message: _builtins.int = ...,
         deleted_ms: _builtins.int = ...,
         clearing: _builtins.bool = ...,
+        next_mailbox: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["clearing", b"clearing", "creation_index", b"creation_index", "deleted_ms", b"deleted_ms", "format", b"format", "last_uid_validity", b"last_uid_validity", "modseq", b"modseq", "next_message", b"next_message", "restore_epoch", b"restore_epoch"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["clearing", b"clearing", "creation_index", b"creation_index", "deleted_ms", b"deleted_ms", "format", b"format", "last_uid_validity", b"last_uid_validity", "modseq", b"modseq", "next_mailbox", b"next_mailbox", "next_message", b"next_message", "restore_epoch", b"restore_epoch"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

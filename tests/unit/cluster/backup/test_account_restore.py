@@ -75,7 +75,9 @@ async def test_a_cluster_restore_reports_its_totals(site, new, tmp_path):
     assert before_writing == [({}, [])]
     assert sum(progress) == 3 * sum(each.size_bytes for each in manifest.chunks()) + 6
     await append(new.client, last, b"new")
-    await new.client.expunge_messages(first, ["M1"])
+    await new.client.expunge_messages(
+        first, [(await new.client.list_messages(first)).messages[0].id]
+    )
     assert await restore() == replace(totals, appended=0, new_bytes=0, kept=1, deleted=1)
     with mock.patch.object(CopyTarget, "append", side_effect=errors.LimitReachedError("full")):
         [failure] = (await restore(backup="")).failed
@@ -155,7 +157,8 @@ async def test_a_dry_run_counts_only_the_messages_that_can_be_read(site, into, m
     await site.client.append("alice", [b"intact"])
     await site.archive()
     site.store.delete(chunk.name)
-    await site.client.expunge_messages("alice", [f"M{number}" for number in range(1, 8)])
+    ids = [each.id async for each in site.client.iter_messages("alice")]
+    await site.client.expunge_messages("alice", ids)
     refusal = r"^6 messages cannot be restored: (alice, [^;]*; ){5}and others$"
     with pytest.raises(DamagedBackupError, match=refusal):
         await site.restore("alice", into=into, dry_run=True)

@@ -445,7 +445,8 @@ async def test_a_move_is_repeated_only_during_a_split(
         nullcontext() if moved else pytest.raises(ColdMoveError),
     ):
         account = read_account(shard, "alice")
-        await mover.add(SHARD, account, [(each, f"M{each.message}") for each in account.messages])
+        pairs = [(each, f"M{number}") for number, each in enumerate(account.messages, 1)]
+        await mover.add(SHARD, account, pairs)
         await mover.flush()
         requests = [each.args[1] for each in client.move_messages.await_args_list[-2:]]
         assert requests == [{"alice": [1, 2]}, {"alice": [3]}]

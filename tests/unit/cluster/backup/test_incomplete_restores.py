@@ -141,7 +141,7 @@ async def test_every_restore_names_an_omitted_message(site, tmp_path, kind):
     outer = await client.create_mailbox("alice", "Projects")
     inner = await client.create_mailbox("alice", "2026", parent_id=outer.id)
     for subject in (b"kept", b"gone"):
-        await client.append("alice", [b"Subject: %s\r\n\r\n" % subject], inner.id)
+        [last] = await client.append("alice", [b"Subject: %s\r\n\r\n" % subject], inner.id)
     engine = site.node._store
     *_, (key, _) = engine.view(1).scan(keys.blob(0, 0), keys.blob(keys.INDEX_END, 0))
     engine.replace_body(1, *keys.parse_blob(key), b"damaged")
@@ -167,7 +167,8 @@ async def test_every_restore_names_an_omitted_message(site, tmp_path, kind):
         options = {"into": {"into": "bob"}, "mailbox": {"mailbox": "Projects"}}
         result = await site.restore("alice", dry_run=kind == "dry run", **options.get(kind, {}))
     assert result.appended == (1 if kind == "mailbox" else 2)
-    assert result.damaged == [f"alice, message M3 in 'Projects/2026' (subject 'gone'): {OMITTED}"]
+    message = f"message {last.message_id} in 'Projects/2026' (subject 'gone')"
+    assert result.damaged == [f"alice, {message}: {OMITTED}"]
 
 
 async def test_a_restore_warns_of_a_recovery_that_only_the_cluster_knows(site):
@@ -237,7 +238,7 @@ async def test_lost_bodies_are_repaired_in_place(site):
 
 async def test_a_body_that_was_not_repaired_is_reported(site, monkeypatch):
     """The backup has lost it too. A node that cannot check its bodies is named once."""
-    await append(site.client, "alice", random.Random(1).randbytes(600_000))
+    [large] = await site.client.append("alice", [random.Random(1).randbytes(600_000)])
     for chunk in (await site.back_up()).shards[0].body_chunks:
         site.store.delete(chunk.name)
     engine = site.node._store
@@ -245,7 +246,8 @@ async def test_a_body_that_was_not_repaired_is_reported(site, monkeypatch):
         engine.replace_body(1, *keys.parse_blob(key), b"damaged")
     result = await site.restore("alice")
     [problem] = result.damaged
-    assert (result.repaired, problem.startswith("alice, message M2: its body is lost")) == (0, True)
+    assert result.repaired == 0
+    assert problem.startswith(f"alice, message {large.message_id}: its body is lost")
     error = grpc.aio.AioRpcError(grpc.StatusCode.UNIMPLEMENTED, None, None)
     refuse = mock.AsyncMock(side_effect=error)
     monkeypatch.setattr(site.target.nodes, "repair_bodies", refuse)

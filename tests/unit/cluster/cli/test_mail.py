@@ -115,6 +115,7 @@ def test_the_lifecycle_of_an_account(shell: Shell) -> None:
 def test_rename(shell: Shell, monkeypatch: pytest.MonkeyPatch) -> None:
     """A rename copies the entire account, including changes that are made during the copy."""
     account, new, client = shell.account, f"{shell.account}-new", shell.client
+    ids = {each.memberships[0].uid: each.id for each in client.iter_messages(account)}
     shell.run("account", "update", account, "--max-messages", "500")
     shell.run("mailbox", "create", account, "Trash/Old")
     shell.run("mailbox", "create", account, "Gesendet", "--role", "sent")
@@ -127,10 +128,10 @@ def test_rename(shell: Shell, monkeypatch: pytest.MonkeyPatch) -> None:
 
     def change() -> None:
         late = client.create_mailbox(account, "Late")
-        client.move_messages(account, ["M6"], late.id, source="INBOX")
+        client.move_messages(account, [ids[6]], late.id, source="INBOX")
         client.append(account, [build_message(12)], late.id)
-        client.modify_keywords(account, ["M7"], add=["work"])
-        client.expunge_messages(account, ["M8"])
+        client.modify_keywords(account, [ids[7]], add=["work"])
+        client.expunge_messages(account, [ids[8]])
 
     def undo() -> None:
         client.delete_mailbox(account, client.find_mailbox(account, "Gesendet").id)
@@ -402,11 +403,12 @@ def test_watch(shell: Shell) -> None:
     """`mail watch` prints one line per change, as text or as JSON."""
     account, result = shell.account, []
     done = threading.Event()
+    message_id = shell.client.list_messages(account).messages[0].id
 
     def change_until_done() -> None:
         while not done.wait(0.2):
-            shell.client.modify_keywords(account, ["M1"], add=["$seen"])
-            shell.client.modify_keywords(account, ["M1"], remove=["$seen"])
+            shell.client.modify_keywords(account, [message_id], add=["$seen"])
+            shell.client.modify_keywords(account, [message_id], remove=["$seen"])
 
     worker = threading.Thread(target=change_until_done)
     worker.start()
@@ -417,7 +419,7 @@ def test_watch(shell: Shell) -> None:
         done.set()
         worker.join()
     assert [json.loads(each)["change"] for each in result] == ["updated", "updated"]
-    assert text.startswith(f"{account}  updated  M1  INBOX  ")
+    assert text.startswith(f"{account}  updated  {message_id}  INBOX  ")
 
 
 def test_watch_an_unknown_account(shell: Shell) -> None:

@@ -29,7 +29,7 @@ from mailraft.node.engine.errors import CorruptionError
 from mailraft.node.repair import lost_messages
 from mailraft.node.repair.body_audit import BodyAudit
 from mailraft.node.repair.lost_messages import LostMessageSearch
-from mailraft.wire import bodies, errors
+from mailraft.wire import bodies, errors, tokens
 from mailraft.wire.credentials import Insecure
 from three_nodes import SHARD, ThreeNodes, run_three_nodes, wait_until
 
@@ -92,11 +92,19 @@ async def append_large(nodes: ThreeNodes) -> list[Position]:
     return list_positions(nodes)[earlier:]
 
 
+async def list_ids(nodes: ThreeNodes, account: str = "alice") -> list[str]:
+    """Return the IDs of the messages in an account's INBOX, oldest first."""
+    async with nodes.client() as mail:
+        ids = [each.id async for each in mail.iter_messages(account)]
+    return sorted(ids, key=tokens.parse_message_id)
+
+
 async def test_lost_mail_is_named_until_the_backup_service_restores_it(
     nodes: ThreeNodes, tmp_path: Path
 ) -> None:
     """The check, the alarms and the metrics report the loss, and all end with the repair."""
     first, second, _ = await append_large(nodes)
+    ids = await list_ids(nodes)
     store = DirectoryStore(tmp_path / "store", create=True)
     async with BackupNodeClient(nodes.map, Insecure()) as client:
         await create(client, store)
@@ -106,7 +114,7 @@ async def test_lost_mail_is_named_until_the_backup_service_restores_it(
         print(checked.output)
         assert checked.exit_code == ExitCode.FAILED
         assert "  n2 has lost 3 message bodies of s1" in checked.stdout
-        assert "  alice: message M2, in INBOX, received 20" in checked.stdout
+        assert f"  alice: message {ids[1]}, in INBOX, received 20" in checked.stdout
         assert 'subject "large", 2 of 3 parts lost' in checked.stdout
         assert "  mailraft restore account alice --keep-new --store STORE" in checked.stdout
         for options in (["--dry-run"], ["--timeout", "0"]):
@@ -129,7 +137,7 @@ async def test_lost_mail_is_named_until_the_backup_service_restores_it(
     for command in ("repair", "health", "blobs"):
         assert (await run(nodes, "check", command)).exit_code == ExitCode.OK, command
     async with nodes.client() as mail:
-        assert await mail.fetch_body("alice", "M4") == LARGE
+        assert await mail.fetch_body("alice", ids[3]) == LARGE
 
 
 async def test_a_node_without_a_scrub_is_not_intact(nodes: ThreeNodes) -> None:
@@ -192,10 +200,12 @@ async def test_every_kind_of_reference_is_found(
         for account in ("bob", "carol"):
             await mail.create_account(account)
         await mail.deliver(b"Subject: shared\r\n\r\n", to=["alice", "bob"])
-        await mail.expunge_messages("bob", ["M1"])
+        [expunged] = await list_ids(nodes, "bob")
+        await mail.expunge_messages("bob", [expunged])
         await mail.upload("carol", b"an attachment")
     await nodes.settle()
     *_, shared, upload = list_positions(nodes)
+    numbers = [tokens.parse_message_id(each) for each in await list_ids(nodes)]
     lost = [middle, shared, upload, (1, 0)]
     steps = list(LostMessageSearch(nodes.store(1).view(SHARD).pin(bulk=True), lost).steps())
     assert all(len(each.references) <= 1 for each in steps)
@@ -205,9 +215,9 @@ async def test_every_kind_of_reference_is_found(
         for each in step.references
     }
     assert found == {
-        (pb.LOST_REFERENCE_KIND_MESSAGE, "alice", 4, 3, middle[0]),
-        (pb.LOST_REFERENCE_KIND_MESSAGE, "alice", 5, 1, shared[0]),
-        (pb.LOST_REFERENCE_KIND_EXPUNGED, "bob", 1, 1, shared[0]),
+        (pb.LOST_REFERENCE_KIND_MESSAGE, "alice", numbers[3], 3, middle[0]),
+        (pb.LOST_REFERENCE_KIND_MESSAGE, "alice", numbers[4], 1, shared[0]),
+        (pb.LOST_REFERENCE_KIND_EXPUNGED, "bob", tokens.parse_message_id(expunged), 1, shared[0]),
         (pb.LOST_REFERENCE_KIND_UPLOAD, "carol", 0, 1, upload[0]),
         (pb.LOST_REFERENCE_KIND_UNREFERENCED, "", 0, 1, 1),
     }

@@ -201,9 +201,10 @@ async def test_a_merge_does_not_change_a_threadid(imap_client):
     await imap_client.ok("SELECT INBOX")
     await imap_client.ok("COPY 2 INBOX")
     lines = await imap_client.ok("FETCH 1:* THREADID")
-    assert re.findall(r"THREADID \((\S+?)\)", " ".join(lines)) == ["T1", "T2", "T1", "T2"]
-    assert await search(imap_client, "THREADID T1") == [1, 3]
-    assert await search(imap_client, "THREADID T2") == [2, 4]
+    first, second, *others = re.findall(r"THREADID \((\S+?)\)", " ".join(lines))
+    assert others == [first, second]
+    assert await search(imap_client, f"THREADID {first}") == [1, 3]
+    assert await search(imap_client, f"THREADID {second}") == [2, 4]
 
 
 async def test_text_includes_the_header_fields_of_mime_parts(imap_client):

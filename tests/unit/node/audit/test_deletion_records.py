@@ -28,7 +28,7 @@ from mailraft.v1 import (
     mailbox_pb2,
     mailbox_pb2_grpc,
 )
-from mailraft.wire import deletions
+from mailraft.wire import deletions, tokens
 from mailraft.wire.credentials import Credentials, Insecure, open_channel
 from mailraft.wire.server.access import Role
 from site_builder import InProcessSite
@@ -234,7 +234,7 @@ async def test_automatic_removals_have_a_record(tmp_path):
     async with run_cold_cluster(tmp_path) as cluster:
         await cluster.mail.create_account("alice")
         await cluster.mail.create_mailbox("alice", "Trash", role=MailboxRole.TRASH)
-        await cluster.mail.append("alice", [MESSAGE] * 2, MailboxRole.TRASH)
+        first, _ = await cluster.mail.append("alice", [MESSAGE] * 2, MailboxRole.TRASH)
         cluster.policy.trash_expunge_after_ms = HOUR_MS
         cluster.advance_clock(2 * HOUR_MS)
         node = cluster.node
@@ -247,7 +247,8 @@ async def test_automatic_removals_have_a_record(tmp_path):
         )
         await keeper.run_round()
         cluster.policy.undelete_window_ms = MINUTE_MS
-        purge = command_pb2.Command(purge_expunged={"account_id": "alice", "messages": [1]})
+        numbers = [tokens.parse_message_id(first.message_id)]
+        purge = command_pb2.Command(purge_expunged={"account_id": "alice", "messages": numbers})
         for _ in range(2):  # The first command comes too early.
             purge.time_ms = node.wall_ms()
             await keeper.propose(cluster.replica, purge)

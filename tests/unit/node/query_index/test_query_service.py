@@ -20,6 +20,7 @@ from mailraft.node.services import base
 from mailraft.node.services.reading import mailboxes, query_runner
 from mailraft.node.services.reading.text_matcher import TextMatcher
 from mailraft.v1 import batch_pb2, mailbox_pb2, message_pb2, search_pb2
+from mailraft.wire import tokens
 from plain_stubs import ProcessStubs
 from three_nodes import wait_until
 
@@ -189,7 +190,8 @@ async def test_a_new_parser_changes_the_order(node):
     action = command_pb2.DeriveAgain(
         account_id=ACCOUNT, parser_version=99, done_before=derivation.END
     )
-    action.messages.add(message=3, derived=derived.SerializeToString())
+    number = tokens.parse_message_id(node.ids[2])
+    action.messages.add(message=number, derived=derived.SerializeToString())
     command = command_pb2.Command(time_ms=node.server.wall_ms(), derive_again=action)
     await node.server.replica_for_account(ACCOUNT).propose(
         command, deadline_s=node.server.now_s() + 20

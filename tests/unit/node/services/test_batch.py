@@ -11,6 +11,7 @@ from grpc_health.v1 import health_pb2, health_pb2_grpc
 from tests.unit.node.services.test_node import (
     ALICE,
     BOB,
+    FIRST_MESSAGE,
     MAIL,
     NODE,
     OTHER_NODE,
@@ -50,6 +51,7 @@ from mailraft.wire import errors, feature_levels, limits, tokens
 from mailraft.wire.server import call_stats
 from mailraft.wire.slots import compute_slot
 
+FIRST_ID = tokens.format_message_id(FIRST_MESSAGE)
 # ---- Batches -------------------------------------------------------------------------------------
 
 
@@ -203,7 +205,7 @@ async def test_a_waiting_read_does_not_block_the_rest_of_its_batch() -> None:
 
 
 def flag(
-    account: str, message_id: str = "M1", keyword: str = "a", **options: Any
+    account: str, message_id: str = FIRST_ID, keyword: str = "a", **options: Any
 ) -> message_service_pb2.ModifyKeywordsRequest:
     """Return a request that adds a keyword to one message, with the given write options."""
     return message_service_pb2.ModifyKeywordsRequest(
@@ -303,7 +305,7 @@ async def test_a_batch_needs_no_task_per_item(
         with monkeypatch.context() as patch:
             patch.setattr(asyncio.TaskGroup, "create_task", lambda _, work: tasks.append(work))
             changes = await execute(node, *(flag(ALICE, keyword=f"k{n}") for n in range(100)))
-            blobs = await execute(node, *[get(account_id=ALICE, message_id="M1")] * 100)
+            blobs = await execute(node, *[get(account_id=ALICE, message_id=FIRST_ID)] * 100)
         assert [len(each.changed[0].keywords) for each in changes] == list(range(1, 101))
         assert node.shard_of(ALICE).entries == entries + 1
         assert not tasks
@@ -341,7 +343,7 @@ async def test_a_long_batch_yields_and_can_be_cancelled(monkeypatch: pytest.Monk
     """A batch lets other calls run between its items, and leaves no task when it is cancelled."""
     monkeypatch.setattr(pacing, "TIME_SLICE_S", -1.0)
     node = FakeNode()
-    for request in (flag(ALICE), blob_pb2.GetBlobRequest(account_id=ALICE, message_id="M1")):
+    for request in (flag(ALICE), blob_pb2.GetBlobRequest(account_id=ALICE, message_id=FIRST_ID)):
         for iterations in range(1, 8):
             tasks = asyncio.all_tasks()
             running = asyncio.create_task(execute(node, *[request] * limits.BATCH_ITEMS_MAX))

@@ -9,6 +9,8 @@ from typing import Any
 import pytest
 from tests.unit.node.services.test_node import (
     ALICE,
+    FIRST_MAILBOX,
+    FIRST_MESSAGE,
     MAIL,
     FakeNode,
     ServiceStubs,
@@ -24,8 +26,9 @@ from mailraft.node.services.writing import selection
 from mailraft.v1 import account_pb2, common_pb2, mailbox_pb2, message_pb2, message_service_pb2
 from mailraft.wire import errors, tokens
 
-INBOX, OTHER = tokens.format_mailbox_id(1), tokens.format_mailbox_id(2)
-ONE, TWO, THREE = (tokens.format_message_id(number) for number in (1, 2, 3))
+INBOX = tokens.format_mailbox_id(1)
+OTHER = tokens.format_mailbox_id(FIRST_MAILBOX)
+ONE, TWO, THREE, FOUR = (tokens.format_message_id(FIRST_MESSAGE + each) for each in range(4))
 TO_OTHER = message_pb2.MailboxTarget(mailbox_id=OTHER)
 Modify = message_service_pb2.ModifyKeywordsRequest
 Memberships = message_service_pb2.UpdateMembershipsRequest
@@ -139,12 +142,12 @@ async def test_messages_move_and_copy() -> None:
         assert (linked.copied[0].uid, linked.copied[0].new_message_id) == (3, "")
         mode = message_service_pb2.COPY_MODE_DUPLICATE
         created = await alice.call(Copy(messages=select_ids(ONE), target=TO_OTHER, mode=mode))
-        assert created.copied[0].new_message_id == tokens.format_message_id(4)
+        assert created.copied[0].new_message_id == FOUR
         assert [each.id for each in await alice.list_messages(OTHER)] == [
             TWO,
             THREE,
             ONE,
-            tokens.format_message_id(4),
+            FOUR,
         ]
         inbox = message_pb2.MailboxTarget(role=common_pb2.MAILBOX_ROLE_INBOX)
         restored = Move(messages=select_ids(TWO, ONE), source_mailbox_id=OTHER, target=inbox)

@@ -28,6 +28,7 @@ from mailraft.node.common.interfaces import Configuration, DeleteBody, Entry, Pe
 from mailraft.node.consensus.quorum_reads import ReplicaPosition
 from mailraft.node.mailstore.machine import MailStateMachine
 from mailraft.node.replica.shard import Leadership, Replica
+from mailraft.node.services.accounts import first_ids
 from mailraft.v1 import (
     account_pb2,
     batch_pb2,
@@ -49,6 +50,9 @@ OTHER_NODE = 8
 SHARDS = 3  # The last shard has its only replica on the other node.
 LOCAL_SHARDS = (0, 1)
 START_MS = 1_750_000_000_000
+# These are the first numbers of an account that is created at that time.
+FIRST_MESSAGE = START_MS * first_ids.MESSAGES_PER_MS
+FIRST_MAILBOX = first_ids.FIRST_MAILBOX_MIN + START_MS % first_ids.MAILBOX_CYCLE_MS
 MAIL = (
     b"From: Bob <bob@example.org>\r\nSubject: hello\r\nMessage-ID: <1@example.org>\r\n\r\nBody\r\n"
 )
