@@ -1,11 +1,18 @@
-"""Progress bars on standard error, displayed only if it is a terminal."""
+"""Progress on standard error: a bar on a terminal, and otherwise nothing or occasional lines."""
 
 from __future__ import annotations
 
 import sys
+import threading
+import time
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from datetime import timedelta
 from typing import Protocol
+
+from mailraft.common.sizes import format_size
+
+LOG_INTERVAL_S = 30.0
 
 
 class ProgressBar(Protocol):
@@ -13,9 +20,42 @@ class ProgressBar(Protocol):
         """Advance the progress bar by `done` units."""
 
 
-class _SilentProgress:
+class SilentProgress:
     def advance(self, done: int) -> None:
         pass
+
+
+class _LoggedProgress:
+    """Prints a line with an estimate of the remaining time at intervals, for script logs."""
+
+    def __init__(self, label: str, total_bytes: int) -> None:
+        self._label = label
+        self._total_bytes = total_bytes
+        self._done_bytes = 0
+        self._start_s = self._printed_s = time.monotonic()
+        self._lock = threading.Lock()
+
+    def advance(self, done: int) -> None:
+        with self._lock:
+            self._done_bytes += done
+            now_s = time.monotonic()
+            if now_s - self._printed_s < LOG_INTERVAL_S or not self._done_bytes:
+                return
+            self._printed_s = now_s
+            total_bytes = max(self._total_bytes, self._done_bytes)
+            remaining_s = (now_s - self._start_s) * (total_bytes / self._done_bytes - 1)
+            sys.stderr.write(
+                f"{self._label}: {format_size(self._done_bytes)} of {format_size(total_bytes)}, "
+                f"about {timedelta(seconds=round(remaining_s))} remaining\n"
+            )
+            sys.stderr.flush()
+
+
+def show_long_progress(label: str, total_bytes: int) -> AbstractContextManager[ProgressBar]:
+    """Like `show_progress`, but for work that takes so long that a log should show it too."""
+    if sys.stderr.isatty():
+        return show_progress(label, total_bytes)
+    return nullcontext(_LoggedProgress(label, total_bytes))
 
 
 @contextmanager
@@ -24,7 +64,7 @@ def show_progress(
 ) -> Iterator[ProgressBar]:
     """Display a progress bar for the duration of the block. `total` may be an estimate."""
     if not (visible and sys.stderr.isatty()):
-        yield _SilentProgress()
+        yield SilentProgress()
         return
     from rich.console import Console
     from rich.progress import (

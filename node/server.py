@@ -36,6 +36,7 @@ from mailraft.internal.v1 import (
     peer_service_pb2_grpc,
     recovery_service_pb2_grpc,
     repair_pb2_grpc,
+    restore_service_pb2_grpc,
     search_index_service_pb2_grpc,
     share_pointer_service_pb2_grpc,
 )
@@ -109,6 +110,7 @@ from mailraft.node.peers.unknown_callers import UnknownCallers
 from mailraft.node.query_index.cache import QUERY_CACHE_BYTES_DEFAULT, QueryCache
 from mailraft.node.query_index.saver import TABLES_DIRECTORY, TableSaver
 from mailraft.node.query_index.table_files import TableFiles
+from mailraft.node.recovery.install import InstallService
 from mailraft.node.recovery.map_changes import MapAdopter
 from mailraft.node.recovery.removal import RemovalPolicy
 from mailraft.node.recovery.service import RecoveryService
@@ -853,6 +855,9 @@ class NodeServer:
         )
         pack_service_pb2_grpc.add_PackServiceServicer_to_server(packs, server)
         recovery_service_pb2_grpc.add_RecoveryServiceServicer_to_server(recovery, server)
+        restore_service_pb2_grpc.add_InstallServiceServicer_to_server(
+            InstallService(view, runtime, self._hosting), server
+        )
         repair_pb2_grpc.add_RepairServiceServicer_to_server(
             RepairService(view, self._repairs), server
         )
@@ -896,6 +901,8 @@ class NodeServer:
         slot = compute_slot(account_id)
         shard = self.cluster.shard_of_slot(slot)
         replica = self._runtime.replicas.get(shard)
+        if replica is None and self.cluster.get_pending_attempt(shard):
+            raise errors.NoLeaderError(f"shard {shard} is being restored from a backup")
         if replica is None or replica.is_witness:
             problem = "has no replica" if replica is None else "is only a witness"
         elif replica.stopped or slot in ownership.read_slots(replica.view):

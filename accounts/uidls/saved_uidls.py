@@ -64,6 +64,12 @@ def format_name(uid_validity: int, uid: int) -> str:
     return f"{format_prefix(uid_validity)}{uid // UIDS_PER_DOCUMENT:07d}"
 
 
+def encode_document(entries: Mapping[int, SavedUidl]) -> bytes:
+    """Return the content of the document for some entries of one block, given by UID."""
+    rows = [(uid, *entry) for uid, entry in sorted(entries.items())]
+    return json.dumps(rows, separators=(",", ":")).encode()
+
+
 def parse_document(name: str, content: bytes) -> dict[int, SavedUidl]:
     """Return the entries of a document by UID, in ascending order.
 
@@ -132,8 +138,7 @@ async def save_uidls(
             old = parse_document(name, document.content) if document else {}
             new = old | blocks[name] if replace else blocks[name] | old
             if new != old:
-                rows = [(uid, *entry) for uid, entry in sorted(new.items())]
-                content = json.dumps(rows, separators=(",", ":")).encode()
+                content = encode_document(new)
                 etag = document.etag if document else None
                 changes.append(PutDocument(name, content, if_etag=etag, if_absent=etag is None))
         if changes:

@@ -177,8 +177,8 @@ class BackupNodeClient:
             return
         with suppress(errors.MailraftError):
             fetched = await self._fetch_map()
-            if len(fetched.shards) < len(self.map.shards):
-                return  # The server has not learned of a split yet.
+            if len(fetched.shards) < len(self.map.shards) or fetched.epoch < self.map.epoch:
+                return  # The server has not learned of a split or a restore yet.
             self.map = fetched
             await self._channels.retain(node.address for node in self.map.nodes)
 
@@ -339,7 +339,7 @@ class BackupNodeClient:
         return responses
 
     def _get_shard(self, group: int) -> cluster_pb2.Shard:
-        return next(each for each in self.map.shards if each.id == group)
+        return next(each for each in (*self.map.shards, self.map.meta) if each.id == group)
 
     def get_channel(self, node: int) -> grpc.aio.Channel:
         """Return a node's channel. Raises UnavailableError if it has left the map meanwhile."""

@@ -36,7 +36,7 @@ SUMMARIES = {
     "protos": "Write the .proto files of the gRPC API to a directory.",
     "queue": "List, flush and delete queued outgoing mail.",
     "rebalance": "Rebalance replicas: plan, start, pause, limit.",
-    "restore": "Restore from a backup: account, cluster, packs.",
+    "restore": "Restore from a backup: account, cluster, packs, abandon.",
     "router": "Run a router until SIGTERM or Ctrl-C.",
     "settings": "Cluster-wide settings: get, set.",
     "setup": "Set up a mail server: write a bundle for each host.",

@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Mapping, Sequence
 
+import grpc
+
 from mailraft.cluster.control import startup
 from mailraft.cluster.control.admin import AdminHandlers
 from mailraft.cluster.control.controller import Controller
@@ -13,6 +15,7 @@ from mailraft.cluster.control.jobs import JobHandlers
 from mailraft.cluster.control.map_follower import MapFollower
 from mailraft.cluster.control.meta.machine import MetaStateMachine
 from mailraft.cluster.control.metagroup import MetaGroup
+from mailraft.cluster.control.restore_service import RestoreService
 from mailraft.cluster.control.second_cluster import SecondClusterGuard
 from mailraft.cluster.control.seeds.registration import NodeRegistrar, add_disabled_service
 from mailraft.cluster.control.topology.maps import ClusterMaps
@@ -100,10 +103,16 @@ class ClusterMember:
         routes = _NodeRoutes(node, maps)
         self._forwarder = Forwarder(routes, credentials)
         registrar = self._create_registrar(meta, controller) if self._create_registrar else None
+
+        def add_internal(server: grpc.aio.Server) -> None:
+            add_seed_service = registrar.add_to_server if registrar else add_disabled_service
+            add_seed_service(server)
+            RestoreService(meta, now_s=now_s).add_to_server(server)
+
         address = routes.listen_address = await node.start(
             [AdminHandlers(meta, controller, jobs).service(), jobs.service()],
             self._forwarder.wrap_handlers,
-            registrar.add_to_server if registrar else add_disabled_service,
+            add_internal,
         )
         node.admission.find_bottleneck = self._forwarder.find_bottleneck
         if registrar is not None:

@@ -41,6 +41,17 @@ NAMES: Final = (
     "snapshot.before_drop",
     "snapshot.after_drop",
 )
+# These are in `mailraft restore cluster` instead of a node.
+RESTORE_NAMES: Final = (
+    "restore.before_begin",
+    "restore.after_begin",
+    "restore.after_pack",
+    "restore.after_replica",
+    "restore.before_record",
+    "restore.after_record",
+    "restore.before_finish",
+    "restore.after_finish",
+)
 
 
 class FailpointError(OSError):
@@ -95,7 +106,7 @@ def _parse(part: str) -> tuple[str, _Action]:
     name, equals, rest = part.strip().partition("=")
     action, _, on_hit = rest.partition("@")
     kind, _, seconds = action.partition(":")
-    if name not in NAMES:
+    if name not in (*NAMES, *RESTORE_NAMES):
         raise ValueError(
             f"{VARIABLE}: unknown failpoint {name!r}; valid names are {', '.join(NAMES)}"
         )

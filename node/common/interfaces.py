@@ -513,6 +513,9 @@ class ClusterView(Protocol):
     def is_split_off(self, group: GroupId) -> bool:
         """Return whether a split created a group, which therefore never had an empty state."""
 
+    def get_pending_attempt(self, group: GroupId) -> int:
+        """Return the attempt of the restore that has yet to install a group, or else 0."""
+
     def is_new(self, replica: ReplicaId) -> bool:
         """Return whether a replica was placed here after this node last adopted a cluster map.
 

@@ -465,6 +465,9 @@ def blob(index: int, ordinal: int) -> bytes:
     return _BLOBS + _POSITION.pack(index, ordinal)
 
 
+BLOBS = (_BLOBS, _REQUESTS)  # The half-open range of all blob() keys.
+
+
 def is_blob(key: bytes) -> bool:
     return key[:3] == _BLOBS
 

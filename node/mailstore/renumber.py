@@ -83,8 +83,8 @@ def _renumber_account(stored: bytes, floor: int, modseq: int) -> bytes:
     record = record_pb2.AccountRecord.FromString(stored)
     record.modseq = record.trimmed_modseq = modseq
     record.next_message = _raise_wide_counter(record.next_message, floor)
-    record.next_mailbox = _raise_counter(record.next_mailbox, MAILBOXES_LOST_MAX)
-    record.last_uid_validity = _raise_counter(record.last_uid_validity, UID_VALIDITIES_LOST_MAX)
+    record.next_mailbox = raise_counter(record.next_mailbox, MAILBOXES_LOST_MAX)
+    record.last_uid_validity = raise_counter(record.last_uid_validity, UID_VALIDITIES_LOST_MAX)
     # Earlier changes can no longer be requested. Their records are removed by the next scheduled
     # trim.
     record.trim_due_ms = 0
@@ -94,20 +94,20 @@ def _renumber_account(stored: bytes, floor: int, modseq: int) -> bytes:
 def _renumber_mailbox(stored: bytes, modseq: int) -> bytes:
     record = record_pb2.MailboxRecord.FromString(stored)
     record.highest_modseq = modseq
-    record.uid_next = _raise_counter(record.uid_next, UIDS_LOST_MAX)
+    record.uid_next = raise_counter(record.uid_next, UIDS_LOST_MAX)
     return record.SerializeToString(deterministic=True)
 
 
 def _renumber_tombstone(stored: bytes, floor: int) -> bytes:
     record = record_pb2.AccountTombstone.FromString(stored)
     record.next_message = _raise_wide_counter(record.next_message, floor)
-    record.last_uid_validity = _raise_counter(record.last_uid_validity, UID_VALIDITIES_LOST_MAX)
+    record.last_uid_validity = raise_counter(record.last_uid_validity, UID_VALIDITIES_LOST_MAX)
     if record.next_mailbox:  # A lower feature level must not store this field.
-        record.next_mailbox = _raise_counter(record.next_mailbox, MAILBOXES_LOST_MAX)
+        record.next_mailbox = raise_counter(record.next_mailbox, MAILBOXES_LOST_MAX)
     return record.SerializeToString(deterministic=True)
 
 
-def _raise_counter(number: int, lost: int) -> int:
+def raise_counter(number: int, lost: int) -> int:
     """Return a 32-bit counter raised by `lost`, but by at most half of its remaining range.
 
     The cap leaves values to assign after any number of forced recoveries.

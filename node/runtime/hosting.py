@@ -8,6 +8,8 @@ never removed.
 A new replica is opened only after the map that lists it has been saved. If it acknowledged entries
 earlier and the store were then lost, the older map would make it count as new again. The map in
 turn is saved only after the replica is durable, or a crash would make the replica count as lost.
+
+The replica of a shard that a restore has yet to install is stored, but is not opened.
 """
 
 from __future__ import annotations
@@ -103,7 +105,9 @@ class ReplicaManager:
             if stored.get(group, replica) != replica and self._view.is_new(replica):
                 self._pending_creation.add((group, replica))
         for group, replica in self._stored_replicas().items():
-            if group != META_GROUP or self._meta is not None:
+            if self._is_pending(group, replica):
+                self._unopened[group] = replica
+            elif group != META_GROUP or self._meta is not None:
                 self._open(group, replica)
         self._rebuilds = False  # A replica that is placed here later was not in the damaged store.
         self._mark_adopted()
@@ -136,6 +140,7 @@ class ReplicaManager:
         self.pending_removal = frozenset(pending_removal)
         for group in self._create_missing(placed):
             self._unopened[group] = placed[group][0]
+        self._close_pending()
         self.awaited_forks = frozenset(placed.keys() - self._stored_replicas().keys())
         # Otherwise a new replica is still waiting for its predecessor to be removed.
         if self.pending_removal.isdisjoint(placed):
@@ -155,11 +160,18 @@ class ReplicaManager:
     def open_created(self) -> None:
         """Open the replicas that `apply_map` has created. Call this only between Raft steps."""
         stored = self._stored_replicas()
-        for group, replica in self._unopened.items():
+        for group, replica in list(self._unopened.items()):
+            if self._is_pending(group, replica):
+                continue
+            del self._unopened[group]
             # A forced recovery may have opened or removed the replica in the meantime.
             if stored.get(group) == replica and group not in self._replicas:
                 self._open(group, replica)
-        self._unopened.clear()
+
+    def awaits_install(self, group: GroupId) -> bool:
+        """Return whether the replica of a pending shard has been created, and is not running."""
+        replica = self._unopened.get(group)
+        return replica is not None and self._is_pending(group, replica)
 
     def list_sole_groups(self) -> dict[GroupId, int]:
         """Return the configuration version of each group that this node leads as its only voter."""
@@ -293,6 +305,19 @@ class ReplicaManager:
 
     # ---- internals -------------------------------------------------------------------------------
 
+    def _is_pending(self, group: GroupId, replica: ReplicaId) -> bool:
+        """Return whether a replica belongs to a shard that a restore has yet to install."""
+        members = self._view.members(group) if self._view.get_pending_attempt(group) else None
+        return members is not None and replica in members.voters
+
+    def _close_pending(self) -> None:
+        """Close the replicas of pending shards that were opened under an older cluster map."""
+        for group, opened in list(self._replicas.items()):
+            if self._is_pending(group, opened.replica):
+                self._host.remove_group(group)
+                self._replicas.pop(group).stop("this shard is being restored")
+                self._unopened[group] = opened.replica
+
     def _create_lost(
         self, group: GroupId, replica: ReplicaId, configuration: Configuration
     ) -> None:
@@ -424,6 +449,9 @@ class ReplicaManager:
             # Such voters could otherwise elect a leader that lacks the mail from before the split.
             lost |= not is_witness(replica)
             rejoining |= lost
+        if self._view.get_pending_attempt(group):
+            # Such a replica must never vote for an empty shard, whichever map it is opened with.
+            rejoining = lost = True
         self._store.create_group(
             group, replica, configuration, rejoining=rejoining, lost=lost, sync=False
         )

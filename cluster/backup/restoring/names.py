@@ -27,6 +27,20 @@ from mailraft.wire import errors
 from mailraft.wire.documents import PUSH_SUBSCRIPTIONS, get_kind
 from mailraft.wire.name_search import WEB_ACCOUNT
 
+WEB_RECORDS_NOTE = (
+    "admins and API tokens are not restored, because they may have been revoked; "
+    "create them again with `mailraft admin add` and `mailraft token create`"
+)
+
+
+def has_web_records(shard: RestoredShard) -> bool:
+    """Return whether a shard has records of the web process, which no restore brings back."""
+    if not shard.owns(WEB_ACCOUNT):
+        return False
+    # Without a web process, the account has only domains and a VAPID key.
+    records = documents.scan_names(shard.view, WEB_ACCOUNT, shard.clock_ms, web_documents.PREFIX)
+    return any(get_kind(each) is not PUSH_SUBSCRIPTIONS for each, _ in records)
+
 
 class SavedNames:
     """The accounts, aliases and deletion times of the shards that have been restored so far."""
@@ -49,11 +63,7 @@ class SavedNames:
             self._entries.append(DirectoryEntry.from_account(account))
             if any(documents.scan_names(view, name, shard.clock_ms, former_names.PREFIX)):
                 self._renamed.append(name)
-            if name == WEB_ACCOUNT:  # Without a web process, it has only domains and a VAPID key.
-                records = documents.scan_names(view, name, shard.clock_ms, web_documents.PREFIX)
-                self._has_web_records = any(
-                    get_kind(each) is not PUSH_SUBSCRIPTIONS for each, _ in records
-                )
+        self._has_web_records |= has_web_records(shard)
         self._entries += (
             DirectoryEntry(
                 name, is_account=False, targets=tuple(each.targets), targets_set_ms=each.created_ms
@@ -74,10 +84,7 @@ class SavedNames:
             elif change.replacements:
                 await _correct_forwarding(client, change)
         if self._has_web_records:
-            notes.append(
-                "admins and API tokens are not restored, because they may have been revoked; "
-                "create them again with `mailraft admin add` and `mailraft token create`"
-            )
+            notes.append(WEB_RECORDS_NOTE)
         return notes + self._describe_unfinished_renames()
 
     def _describe_unfinished_renames(self) -> list[str]:

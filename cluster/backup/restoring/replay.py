@@ -10,9 +10,9 @@ both, so the temporary directory must hold the parent.
 from __future__ import annotations
 
 import functools
-from collections.abc import Callable, Collection, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import islice
 from pathlib import Path
 
@@ -41,7 +41,7 @@ from mailraft.cluster.backup.time_format import format_time
 from mailraft.cluster.backup.wrong_dates import WRONG_CLOCK
 from mailraft.cluster.errors import ClusterError
 from mailraft.common.temporary_files import TemporarySpace
-from mailraft.internal.v1 import command_pb2
+from mailraft.internal.v1 import command_pb2, record_pb2
 from mailraft.node.common.interfaces import (
     AppendEntries,
     ApplyWrite,
@@ -76,6 +76,7 @@ from mailraft.node.mailstore.splits import ownership
 
 # The temporary engine acts as a single node with the only replica.
 _NODE = 1
+_EMPTY_GROUP = 1
 _REPLICA = replica_id(_NODE, 1)
 _SINGLE_VOTER = Configuration(1, (_REPLICA,))
 SCRATCH_OPTION = "--scratch"
@@ -97,6 +98,10 @@ class RestoredShard(ShardState):
         self._store = store
         self._last_effects: Effects = ()
         self._machine = MailStateMachine()
+        # The chunks of the base backup that were not loaded (see shard_bodies.py).
+        self.body_chunks: Sequence[BackupChunk] = ()
+        self.are_bodies_checked = False
+        self.state_bytes = 0  # The size of the rows in the base backup.
 
     @property
     def view(self) -> View:
@@ -136,6 +141,36 @@ class RestoredShard(ShardState):
     def snapshot(self, *, bodies_above: int) -> SnapshotSource:
         """Return the loaded state, with the bodies of the entries after `bodies_above`."""
         return self._store.snapshot(self.group, bodies_above=bodies_above)
+
+    def pin(self) -> View:
+        """Return the current rows, which later changes leave as they are."""
+        return self._store.view(self.group).pin()
+
+    def scan_rows(self) -> Iterator[tuple[bytes, bytes]]:
+        """Yield all rows of the state in the order of their keys."""
+        return self._store.rows(self.group)
+
+    def scan_bodies(self) -> Iterator[tuple[bytes, bytes]]:
+        """Yield the bodies in the temporary engine, with the keys that a snapshot gives them."""
+        rows = self._store.bodies(self.group)
+        return ((key[keys.STATE_PREFIX_BYTES :], body) for key, body in rows)
+
+    def estimate_bytes(self) -> int:
+        """Return the size of the state and the bodies, including those that are not loaded."""
+        blobs = self.view.scan(*keys.BLOBS)
+        records = (record_pb2.BlobRecord.FromString(value) for _, value in blobs)
+        # The record of a large message also counts its other parts, which have their own.
+        body_bytes = sum(
+            each.parts[0].stored_bytes if each.parts else each.stored_bytes for each in records
+        )
+        return self.state_bytes + body_bytes
+
+    def rewrite(self, effects: Effects) -> None:
+        """Change the state as if one more entry had been applied."""
+        index, term, _ = self.position
+        term = max(term, 1)  # An empty shard has had no leader.
+        self._store.write([AppendEntries(self.group, (Entry(index + 1, term, EntryKind.NOOP),))])
+        self._store.write([ApplyWrite(self.group, index + 1, term, effects)])
 
     def apply(self, entries: Iterable[Entry], until_ms: int | None) -> bool:
         """Apply entries until the shard clock would pass `until_ms`, and return whether it would
@@ -189,6 +224,7 @@ def reconstruct_shard(
     backup: str = "",
     before_history: int = 0,
     on_demand: bool = False,
+    without_bodies: bool = False,
     accept_partial: bool = False,
     find_unreadable: Callable[[RestoredShard], list[str]] = _list_lost_chunks,
     scratch_directory: Path | None = None,
@@ -198,7 +234,7 @@ def reconstruct_shard(
 
     `backup` selects the base backup. A nonzero `before_history` instead reconstructs everything
     that was archived before the shard's forced recovery with that number. The temporary engine is
-    created in `scratch_directory`. See `load_shard` for `on_demand`.
+    created in `scratch_directory`. See `load_shard` for `on_demand` and `without_bodies`.
 
     `find_unreadable` reads what the caller needs, and describes the lost messages. Bodies that the
     base lacks are taken from other backups or the log. If that does not replace a damaged chunk,
@@ -214,6 +250,7 @@ def reconstruct_shard(
         store,
         group=group,
         on_demand=on_demand,
+        without_bodies=without_bodies,
         scratch_directory=scratch_directory,
         on_progress=on_progress,
     )
@@ -382,6 +419,7 @@ def load_shard(
     group: ShardSelector,
     *,
     on_demand: bool = False,
+    without_bodies: bool = False,
     scratch_directory: Path | None = None,
     scratch_option: str = SCRATCH_OPTION,
     on_progress: Callable[[int], None] = lambda _: None,
@@ -390,13 +428,17 @@ def load_shard(
     """Load a shard from a backup into a temporary engine for the duration of the block.
 
     `on_pack` is called with each pack of rows before it is loaded. With `on_demand`, rows are
-    instead loaded when they are used, and bodies only by `PartialBase.load_bodies`. Damaged
-    chunks of bodies are recorded in `lost_bodies`. Raises DamagedBackupError or NotStoredError,
-    or TemporarySpaceError, which recommends `scratch_option`.
+    instead loaded when they are used, and bodies only by `PartialBase.load_bodies`. With
+    `without_bodies`, only the state is loaded. Damaged chunks of bodies are recorded in
+    `lost_bodies`. Raises DamagedBackupError or NotStoredError, or TemporarySpaceError, which
+    recommends `scratch_option`.
     """
     shard = base.shard(group)
     assert shard is not None, "the caller checked that the backup has this shard"
     slots = base.collect_slots(shard.group)
+    skipped_chunks = shard.body_chunks if without_bodies else ()
+    if without_bodies:
+        shard = replace(shard, body_chunks=())
     space = TemporarySpace.choose(scratch_directory, scratch_option)
     if not on_demand:
         require_space_for_shard(space, shard)
@@ -411,7 +453,18 @@ def load_shard(
             packs = iter_packs(store, shard, on_progress, restored.lost_bodies)
             _install(engine, shard, packs, on_pack)
         restored.omitted = frozenset(shard.omitted)
+        restored.body_chunks = skipped_chunks
+        restored.state_bytes = sum(each.size_bytes for each in shard.state)
         yield restored
+
+
+@contextmanager
+def open_empty_shard(cluster_id: str, scratch_directory: Path | None) -> Iterator[RestoredShard]:
+    """Yield a shard without any rows, which stands in for one that cannot be read."""
+    space = TemporarySpace.choose(scratch_directory, SCRATCH_OPTION)
+    with _open_temporary_engine(cluster_id, space) as engine:
+        engine.create_group(_EMPTY_GROUP, _REPLICA, _SINGLE_VOTER)
+        yield RestoredShard(engine, _EMPTY_GROUP)
 
 
 def require_space_for_shard(space: TemporarySpace, shard: ShardBackup) -> None:

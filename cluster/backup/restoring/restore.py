@@ -107,6 +107,8 @@ class ClusterRestoreResult:
     documents: int = 0  # Documents, such as Sieve scripts, that were written.
     requeued: int = 0  # Outgoing mails that were queued again.
     cold: int = 0  # Bodies that were moved to cold storage.
+    is_installed: bool = False  # The shards were installed, so all IDs are kept.
+    copy_reason: str = ""  # Why the accounts were copied instead.
 
 
 async def restore_account(
@@ -148,7 +150,7 @@ async def restore_account(
     # Reading the backup can take hours, and the mail that arrives meanwhile must be kept.
     with suppress(errors.AccountNotFoundError):
         start_state = await read_state(target.client, name)
-    await call_store(store, _check_has_backup, store, cluster_id)
+    await call_store(store, check_has_backup, store, cluster_id)
     reconstruction = reconstruct_shard(
         store,
         cluster_id,
@@ -246,16 +248,18 @@ async def restore_cluster(
     cold_pack_bytes: int = 0,
     accept_partial: bool = False,
     before_writing: Callable[[], Awaitable[object]] | None = None,
+    follows_install: bool = False,
     dry_run: bool = False,
     scratch_directory: Path | None = None,
     on_progress: ProgressCallback = lambda _: None,
 ) -> ClusterRestoreResult:
-    """Restore every account into another cluster, which may have a different size.
+    """Copy every account into another cluster, which may have a different size.
 
     Running it again resumes the restore. Mail that arrived in the meantime is kept, as are users'
     changes to restored mail. `backup` selects the base backup; the default is the newest suitable
     one. Unless `cold_pack_bytes` is 0, the bodies that were cold are moved to the target's cold
-    storage in packs of about that size.
+    storage in packs of about that size. `follows_install` means that an earlier restore has
+    installed the target's shards, so that its accounts have had their passwords.
 
     Unless `accept_partial` is set, all shards are read once before `before_writing` is called and
     anything is written. Raises ColdMoveError or the errors of `restore_account`.
@@ -267,7 +271,7 @@ async def restore_cluster(
         target = replace(target, cold=ColdMessageMover(PackClient(target.nodes), cold_pack_bytes))
     totals, names, rights = ClusterRestoreResult(), SavedNames(), SavedRights()
     policy = CopyPolicy(operation=Operation.RESTORE, keep=True, stay_deleted=True, requeue=requeue)
-    await call_store(store, _check_has_backup, store, cluster_id)
+    await call_store(store, check_has_backup, store, cluster_id)
     reconstruct = partial(
         reconstruct_shard,
         store,
@@ -302,7 +306,14 @@ async def restore_cluster(
             shard.assigned = shard.collect_slots() & remaining
             remaining.difference_update(shard.assigned)
             await _restore_shard(
-                target, shard, policy, totals, rights, dry_run=dry_run, on_progress=on_progress
+                target,
+                shard,
+                policy,
+                totals,
+                rights,
+                follows_install=follows_install,
+                dry_run=dry_run,
+                on_progress=on_progress,
             )
             if target.cold is not None:
                 await target.cold.flush()
@@ -384,6 +395,7 @@ async def _restore_shard(
     totals: ClusterRestoreResult,
     rights: SavedRights,
     *,
+    follows_install: bool,
     dry_run: bool,
     on_progress: ProgressCallback,
 ) -> None:
@@ -398,6 +410,7 @@ async def _restore_shard(
                     BackupSnapshotSource(snapshot),
                     policy,
                     rights,
+                    follows_install=follows_install,
                     dry_run=dry_run,
                     on_progress=on_progress,
                 ),
@@ -421,6 +434,7 @@ async def _restore_one(
     policy: CopyPolicy,
     rights: SavedRights,
     *,
+    follows_install: bool,
     dry_run: bool,
     on_progress: ProgressCallback,
 ) -> AccountRestoreResult:
@@ -429,7 +443,9 @@ async def _restore_one(
         return await preview_new_account(source, name, policy, with_subjects=False)
     account = await find_account(target.client, name)
     # Only an account that a restore has created, or a later one of its name, has a restore epoch.
-    was_restored = account is not None and tokens.decode_incarnation(account.incarnation)[0] > 0
+    was_restored = account is not None and (
+        follows_install or tokens.decode_incarnation(account.incarnation)[0] > 0
+    )
     if account is None:
         has_passwords = has_saved_passwords(snapshot.shard, name)
         account = await create_account_from(
@@ -494,7 +510,8 @@ def _get_current_history(target: RestoreTarget, cluster_id: str, account_id: str
     return history
 
 
-def _check_has_backup(store: BackupStore, cluster_id: str) -> None:
+def check_has_backup(store: BackupStore, cluster_id: str) -> None:
+    """Raise NotArchivedError or DamagedBackupError unless the store has a backup of a cluster."""
     if not list_manifest_names(store, cluster_id):
         KnownBackups(store, cluster_id).check_usable("")
         raise NotArchivedError(f"no backup of cluster {cluster_id}", "see: mailraft backup list")

@@ -107,12 +107,13 @@ class BackupSnapshotSource:
         try:
             self.snapshot.read_raw(record)
         except DamagedBackupError as error:
-            return self._describe_damage(record, error)
+            return self.describe_loss(record, str(error))
         return ""
 
-    def _describe_damage(self, record: record_pb2.MessageRecord, error: DamagedBackupError) -> str:
+    def describe_loss(self, record: record_pb2.MessageRecord, cause: str) -> str:
+        """Name a message whose body is lost, and the cause."""
         # The ID is that of the backup's account, and may name another message in the target.
-        return f"{self.snapshot.account_id}, {self.snapshot.describe_message(record)}: {error}"
+        return f"{self.snapshot.account_id}, {self.snapshot.describe_message(record)}: {cause}"
 
     async def read_small_bodies(self, messages: Sequence[message_pb2.Message]) -> dict[str, bytes]:
         return {}  # A snapshot is local, so there are no calls to save.
@@ -122,7 +123,7 @@ class BackupSnapshotSource:
         try:
             return self.snapshot.read_raw(record)
         except DamagedBackupError as error:
-            raise DamagedMessageError(self._describe_damage(record, error)) from error
+            raise DamagedMessageError(self.describe_loss(record, str(error))) from error
 
     async def read_documents(self, names: Sequence[str]) -> dict[str, document_pb2.Document]:
         return {

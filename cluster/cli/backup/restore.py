@@ -29,7 +29,7 @@ from mailraft.cluster.cli.quantities import parse_time_ms
 from mailraft.cluster.cli.session import CommandSession, DryRunOption, admin_command
 from mailraft.cluster.errors import ExitCode, SettingsError
 from mailraft.cluster.volumes.commands import check_temporary_files
-from mailraft.common.progress import show_progress
+from mailraft.common.progress import show_long_progress, show_progress
 
 if TYPE_CHECKING:
     from mailraft.cluster.backup.restoring.account_writer import AccountRestoreResult
@@ -40,7 +40,7 @@ if TYPE_CHECKING:
     from mailraft.v1 import admin_pb2
 
 app = typer.Typer(
-    help="Restore from a backup: account, cluster, packs.",
+    help="Restore from a backup: account, cluster, packs, abandon.",
     no_args_is_help=True,
     rich_markup_mode=None,
 )
@@ -277,6 +277,19 @@ async def restore_cluster(
             help="Keep formerly cold bodies on the nodes, even if they have a bucket.",
         ),
     ] = False,
+    copy: Annotated[
+        bool,
+        typer.Option("--copy", help="Copy the accounts, even if the shards could be installed."),
+    ] = False,
+    new_uid_validity: Annotated[
+        bool | None,
+        typer.Option(
+            "--new-uidvalidity/--keep-uidvalidity",
+            help="Whether IMAP clients may have mail that the backup lacks. Default: a new "
+            "UIDVALIDITY, unless the latest state is restored from an intact log archive.",
+            show_default=False,
+        ),
+    ] = None,
     of: ClusterIdOption = "",
     key_file: KeyFileOption = None,
     scratch: ScratchOption = None,
@@ -284,17 +297,24 @@ async def restore_cluster(
 ) -> None:
     """Restore every account in a backup into this cluster.
 
-    The cluster may differ in size from the original. Cluster settings (`mailraft settings get`) are
+    In an empty cluster, the shards of the backup are installed, and all IDs and UIDs are kept.
+    Otherwise the accounts are copied and get new IDs, and the existing contents are kept. The
+    cluster may differ in size from the original. Cluster settings (`mailraft settings get`) are
     restored too, as are the revocations of the newest backup and of your certificate directory. If
-    the restore is interrupted, run it again to resume. Clients may use the new cluster during the
-    restore, and their changes are kept. If the nodes have a bucket, the bodies that were cold are
-    moved to it during the restore. The backup is first read completely, and nothing is changed if
-    it cannot supply the requested state.
+    the nodes have a bucket, the bodies that were cold are moved to it during the restore.
+
+    The backup is first read completely, and nothing is changed if it cannot supply the requested
+    state. Gateways defer mail until the restore has finished. If it is interrupted, run it again to
+    resume.
 
     Example: mailraft restore cluster --store /srv/backup
     """
-    from mailraft.cluster.backup.format.manifest import list_intact_backups
     from mailraft.cluster.backup.restoring import restore
+    from mailraft.cluster.backup.restoring.cluster_restore import (
+        ClusterRestore,
+        ClusterRestoreOptions,
+    )
+    from mailraft.cluster.backup.restoring.shard_survey import BackupReader
     from mailraft.cluster.cli.describe import format_duration, format_size
     from mailraft.cluster.ops.revocations import RevocationRestoreResult
     from mailraft.wire import expiry
@@ -302,7 +322,6 @@ async def restore_cluster(
     check_temporary_files(scratch)
     start_s = time.monotonic()
     backup_store, cluster_id = await asyncio.to_thread(open_store, store, of, key_file)
-    manifests, _ = await asyncio.to_thread(list_intact_backups, backup_store, cluster_id)
     async with _open_target(session) as target:
         restore.check_different_cluster(target, cluster_id)
         settings = await asyncio.to_thread(
@@ -320,22 +339,18 @@ async def restore_cluster(
             revoked = await revocations.restore_recorded(session, saved, dry_run=dry_run)
             await restore_settings(dry_run=dry_run)
 
-        # The backup is checked, read again, and written.
-        with show_progress("restoring", 3 * manifests[-1].size_bytes if manifests else 0) as bar:
-            result = await restore.restore_cluster(
-                backup_store,
-                cluster_id,
-                target,
-                at_ms=at,
-                backup=backup,
-                requeue=requeue,
-                cold_pack_bytes=pack_bytes,
-                accept_partial=accept_partial,
-                before_writing=prepare_cluster,
-                dry_run=dry_run,
-                scratch_directory=scratch,
-                on_progress=bar.advance,
-            )
+        reader = BackupReader(backup_store, cluster_id, at, backup, accept_partial, scratch)
+        options = ClusterRestoreOptions(
+            requeue=requeue,
+            cold_pack_bytes=pack_bytes,
+            dry_run=dry_run,
+            copy=copy,
+            renew_uid_validity=new_uid_validity,
+            before_writing=prepare_cluster,
+            show_progress=show_long_progress,
+            announce=partial(print_text, err=True),
+        )
+        result = await ClusterRestore(reader, target, options).run()
     if settings is not None and settings.cold_after_ms and not uses_bucket:
         result.notes.append(
             "all bodies were restored to the nodes, without the settings of cold storage; to move "
@@ -362,6 +377,24 @@ async def restore_cluster(
     session.print_result(line, document, dry=dry_run)
     _report_problems(session, result.notes, [*result.failed, *result.damaged])
     revocations.fail_if_not_revoked(session, revoked.problems)
+
+
+@app.command("abandon")
+@admin_command
+async def abandon_restore(session: CommandSession, dry_run: DryRunOption = False) -> None:
+    """End an interrupted cluster restore without completing it.
+
+    Gateways then accept mail again, and reject that of the accounts that were not restored. A later
+    `mailraft restore cluster` adds what is missing.
+
+    Example: mailraft restore abandon
+    """
+    from mailraft.cluster.backup.restoring import cluster_restore
+
+    async with _open_target(session) as target:
+        was_unfinished = await cluster_restore.abandon_restore(target, dry_run=dry_run)
+    line = "abandoned the restore" if was_unfinished else "no restore is unfinished"
+    session.print_result(line, {"abandoned": was_unfinished}, dry=dry_run)
 
 
 app.command("packs")(packs.restore_packs)

@@ -22,6 +22,8 @@ from mailraft.node.mailstore.transaction import Transaction
 from mailraft.v1 import cluster_pb2, error_pb2
 from mailraft.wire.slots import SLOTS
 
+_MIXED_STATES = b"mixed"  # No state has this fingerprint.
+
 
 def change(
     transaction: Transaction, command: meta_pb2.MetaCommand, now_ms: int
@@ -57,11 +59,13 @@ def _begin(
     if restore.pending_shards and not is_same_goal:
         raise _conflict("the unfinished restore of another backup or time must be finished first")
     if begin.shards:
-        if restore.installs_shards or head.installed_fingerprint:
+        if head.installed_fingerprint:
             raise _conflict("the shards of a backup were already installed in this cluster")
         _replace_shards(transaction, head, begin)
-    elif not is_same_goal:
-        restore.installs_shards = False
+        head.installed_fingerprint = begin.fingerprint or _MIXED_STATES
+    elif restore.pending_shards and begin.fingerprint != head.installed_fingerprint:
+        head.installed_fingerprint = _MIXED_STATES
+    restore.installs_shards = bool(restore.pending_shards or begin.fingerprint)
     restore.source_cluster_id, restore.at_time_ms, restore.backup_id = goal
     restore.start_time_ms = restore.start_time_ms or now_ms
     head.epoch += 1
@@ -73,7 +77,7 @@ def _finish(head: meta_pb2.MetaHeadRecord, step: meta_pb2.RestoreStep) -> None:
     if head.restore.pending_shards:
         raise _conflict(f"{len(head.restore.pending_shards)} shards are not installed yet")
     head.ClearField("restore")
-    head.installed_fingerprint = step.finish.installed_fingerprint or head.installed_fingerprint
+    head.ClearField("web_documents")
     head.epoch += 1
 
 
@@ -87,11 +91,13 @@ def _replace_shards(
     while len(numbers) < len(begin.shards):
         head.last_child_shard = max(head.last_child_shard, numbers[-1]) + 1
         numbers.append(head.last_child_shard)
+    initial_numbers = {each.id for each in old_shards if not each.HasField("origin")}
     del head.slots[:]
     for number, planned in zip(numbers, begin.shards, strict=True):
         first_slot = head.slots[-1].last_slot + 1 if head.slots else 0
         head.slots.add(first_slot=first_slot, last_slot=planned.last_slot, shard=number)
         shard = cluster_pb2.Shard(id=number, configuration_version=begin.history * FORCED_VERSION)
+        shard.added_by_restore = number not in initial_numbers
         for node_id in planned.node_ids:
             is_witness = nodes.read(transaction, node_id).witness
             shard.replicas.add(
@@ -103,8 +109,8 @@ def _replace_shards(
         record = transaction.edit_or_create(keys.cluster_shard(number), meta_pb2.MetaShardRecord)
         record.shard.CopyFrom(shard)
     head.next_incarnation += 1
-    head.restore.installs_shards = True
     head.restore.pending_shards[:] = numbers
+    head.web_documents.extend(begin.web_documents)
 
 
 def _check_plan(

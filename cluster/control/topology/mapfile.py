@@ -58,7 +58,7 @@ def make(
     if len({node.id for node in nodes}) < len(nodes):
         raise MapFileError("the node numbers must be unique")
     _check_witness_hosts(candidates)
-    placement = _place_replicas(select_shard_nodes(candidates, REPLICATION), numbers, REPLICATION)
+    placement = place_replicas(select_shard_nodes(candidates, REPLICATION), numbers, REPLICATION)
     cluster_map = cluster_pb2.ClusterMap(
         cluster_id=cluster_id or str(uuid.uuid4()),
         epoch=FIRST_EPOCH,
@@ -78,7 +78,9 @@ def make(
 
 def count_initial_shards(cluster_map: cluster_pb2.ClusterMap) -> int:
     """Return the number of shards with which a cluster was created."""
-    return sum(not each.HasField("origin") for each in cluster_map.shards)
+    return sum(
+        not each.HasField("origin") and not each.added_by_restore for each in cluster_map.shards
+    )
 
 
 def add_meta(cluster_map: cluster_pb2.ClusterMap) -> None:
@@ -90,7 +92,7 @@ def add_meta(cluster_map: cluster_pb2.ClusterMap) -> None:
         return
     # A witness node holds a full replica of the meta group.
     nodes = [replace(PlacementNode.from_proto(node), witness=False) for node in cluster_map.nodes]
-    [replicas] = _place_replicas(nodes, [META_GROUP], META_REPLICATION).values()
+    [replicas] = place_replicas(nodes, [META_GROUP], META_REPLICATION).values()
     cluster_map.meta.configuration_version = 1
     cluster_map.meta.replicas.extend(replicas)
 
@@ -110,7 +112,7 @@ def _check_witness_hosts(nodes: Sequence[PlacementNode]) -> None:
             )
 
 
-def _place_replicas(
+def place_replicas(
     candidates: Sequence[PlacementNode], groups: Iterable[int], replication: int
 ) -> dict[int, list[cluster_pb2.Replica]]:
     """Place the initial replicas of each group, preferred leader first.

@@ -214,6 +214,9 @@ class ClusterMaps:
     def is_split_off(self, group: GroupId) -> bool:
         return group in self._split_off
 
+    def get_pending_attempt(self, group: GroupId) -> int:
+        return self._map.restore.attempt if group in self._pending else 0
+
     def is_new(self, replica: ReplicaId) -> bool:
         return self._adopted_replica_ids is not None and replica not in self._adopted_replica_ids
 
@@ -286,6 +289,7 @@ class ClusterMaps:
         )
         origins = {each.id: each.origin for each in cluster_map.shards if each.HasField("origin")}
         self._split_off = frozenset(origins)
+        self._pending = frozenset(cluster_map.restore.pending_shards)
         self._children: dict[GroupId, dict[GroupId, int]] = {}
         for child, origin in origins.items():
             self._children.setdefault(origin.parent_shard, {})[child] = origin.split_slot

@@ -15,6 +15,7 @@ from mailraft.gateway.imap.commands.fetch_pipeline import (
     find_similar_commands,
 )
 from mailraft.gateway.imap.commands.fetch_sections import SectionSender
+from mailraft.gateway.imap.commands.lost_mail import refuse_client_with_lost_mail
 from mailraft.gateway.imap.grammar import commands as c
 from mailraft.gateway.imap.grammar.fetch import FetchItem
 from mailraft.gateway.imap.mailbox import tables
@@ -32,6 +33,7 @@ async def _handle_fetch(connection: ImapConnection, command: c.FetchCommand) -> 
     selected = connection.require_selected()
     if command.vanished and "QRESYNC" not in connection.enabled:
         raise BadError("VANISHED requires ENABLE QRESYNC")
+    await refuse_client_with_lost_mail(selected, command)
     items = _list_items(connection, command)
     set_seen = any(not each.peek for each in command.items) and selected.may_change("s")
     if command.changed_since is None and any(each.section is not None for each in items):

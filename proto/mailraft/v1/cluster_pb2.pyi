@@ -445,9 +445,12 @@ class Shard(_message.Message):
     LEADER_FIELD_NUMBER: _builtins.int
     CONFIGURATION_VERSION_FIELD_NUMBER: _builtins.int
     ORIGIN_FIELD_NUMBER: _builtins.int
+    ADDED_BY_RESTORE_FIELD_NUMBER: _builtins.int
     id: _builtins.int
     configuration_version: _builtins.int
     """The version of the shard's Raft configuration, which increases when its replicas change."""
+    added_by_restore: _builtins.bool
+    """True if a restore added the shard, because its backup had more shards (feature level 10)."""
     @_builtins.property
     def replicas(self) -> _containers.RepeatedCompositeFieldContainer[Global___Replica]: ...
     @_builtins.property
@@ -468,10 +471,11 @@ class Shard(_message.Message):
         leader: Global___LeaderHint | None = ...,
         configuration_version: _builtins.int = ...,
         origin: Global___ShardOrigin | None = ...,
+        added_by_restore: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["leader", b"leader", "origin", b"origin"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["configuration_version", b"configuration_version", "id", b"id", "leader", b"leader", "origin", b"origin", "replicas", b"replicas"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["added_by_restore", b"added_by_restore", "configuration_version", b"configuration_version", "id", b"id", "leader", b"leader", "origin", b"origin", "replicas", b"replicas"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

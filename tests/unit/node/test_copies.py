@@ -93,6 +93,9 @@ class FakeView:
     def list_children(self, _group: int) -> dict[int, int]:
         return {}
 
+    def get_pending_attempt(self, _group: int) -> int:
+        return 0
+
     def is_split_off(self, _group: int) -> bool:
         return False
 

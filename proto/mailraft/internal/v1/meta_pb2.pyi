@@ -422,17 +422,16 @@ class RestoreStep(_message.Message):
     """The attempt that takes the step. `begin` ignores it."""
     installed_shard: _builtins.int
     """Every replica of this pending shard has installed the same state, so the shard may run."""
+    finish: _builtins.bool
     @_builtins.property
     def begin(self) -> Global___BeginRestore: ...
-    @_builtins.property
-    def finish(self) -> Global___FinishRestore: ...
     def __init__(
         self,
         *,
         attempt: _builtins.int = ...,
         begin: Global___BeginRestore | None = ...,
         installed_shard: _builtins.int = ...,
-        finish: Global___FinishRestore | None = ...,
+        finish: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["begin", b"begin", "finish", b"finish", "installed_shard", b"installed_shard", "step", b"step"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
@@ -455,17 +454,25 @@ class BeginRestore(_message.Message):
     BACKUP_ID_FIELD_NUMBER: _builtins.int
     SHARDS_FIELD_NUMBER: _builtins.int
     HISTORY_FIELD_NUMBER: _builtins.int
+    FINGERPRINT_FIELD_NUMBER: _builtins.int
+    WEB_DOCUMENTS_FIELD_NUMBER: _builtins.int
     source_cluster_id: _builtins.str
     """See mailraft.v1.ClusterRestore."""
     at_time_ms: _builtins.int
     backup_id: _builtins.str
     history: _builtins.int
     """The history number of the new shards, which must exceed that of the old ones."""
+    fingerprint: _builtins.bytes
+    """Identifies the state that this attempt installs. It is empty if accounts are copied."""
     @_builtins.property
     def shards(self) -> _containers.RepeatedCompositeFieldContainer[Global___PlannedShard]:
         """If not empty, pending shards replace all mail shards, of which there must not be more. The
         caller must have seen at `if_epoch` that those are empty. The order is that of the slots.
         """
+
+    @_builtins.property
+    def web_documents(self) -> _containers.RepeatedCompositeFieldContainer[Global___CarriedDocument]:
+        """With `shards`: see MetaHeadRecord.web_documents."""
 
     def __init__(
         self,
@@ -475,14 +482,41 @@ class BeginRestore(_message.Message):
         backup_id: _builtins.str = ...,
         shards: _abc.Iterable[Global___PlannedShard] | None = ...,
         history: _builtins.int = ...,
+        fingerprint: _builtins.bytes = ...,
+        web_documents: _abc.Iterable[Global___CarriedDocument] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["at_time_ms", b"at_time_ms", "backup_id", b"backup_id", "history", b"history", "shards", b"shards", "source_cluster_id", b"source_cluster_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["at_time_ms", b"at_time_ms", "backup_id", b"backup_id", "fingerprint", b"fingerprint", "history", b"history", "shards", b"shards", "source_cluster_id", b"source_cluster_id", "web_documents", b"web_documents"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___BeginRestore: _TypeAlias = BeginRestore  # noqa: Y015
+
+@_typing.final
+class CarriedDocument(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    CONTENT_FIELD_NUMBER: _builtins.int
+    EXPIRE_TIME_MS_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    content: _builtins.bytes
+    expire_time_ms: _builtins.int
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+        content: _builtins.bytes = ...,
+        expire_time_ms: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["content", b"content", "expire_time_ms", b"expire_time_ms", "name", b"name"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___CarriedDocument: _TypeAlias = CarriedDocument  # noqa: Y015
 
 @_typing.final
 class PlannedShard(_message.Message):
@@ -507,26 +541,6 @@ class PlannedShard(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___PlannedShard: _TypeAlias = PlannedShard  # noqa: Y015
-
-@_typing.final
-class FinishRestore(_message.Message):
-    DESCRIPTOR: _descriptor.Descriptor
-
-    INSTALLED_FINGERPRINT_FIELD_NUMBER: _builtins.int
-    installed_fingerprint: _builtins.bytes
-    """See MetaHeadRecord.installed_fingerprint. If empty, that is unchanged."""
-    def __init__(
-        self,
-        *,
-        installed_fingerprint: _builtins.bytes = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["installed_fingerprint", b"installed_fingerprint"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___FinishRestore: _TypeAlias = FinishRestore  # noqa: Y015
 
 @_typing.final
 class BeginJob(_message.Message):
@@ -692,6 +706,7 @@ class MetaHeadRecord(_message.Message):
     REVOCATIONS_FIELD_NUMBER: _builtins.int
     RESTORE_FIELD_NUMBER: _builtins.int
     INSTALLED_FINGERPRINT_FIELD_NUMBER: _builtins.int
+    WEB_DOCUMENTS_FIELD_NUMBER: _builtins.int
     format: _builtins.int
     cluster_id: _builtins.str
     epoch: _builtins.int
@@ -707,7 +722,7 @@ class MetaHeadRecord(_message.Message):
     """The highest shard ID that was assigned to a split, even if that was cancelled."""
     installed_fingerprint: _builtins.bytes
     """Identifies the state of another cluster whose shards were installed here, so that a repeated
-    restore can tell that nothing is missing.
+    restore can tell that nothing is missing. It matches no state if two attempts have differed.
     """
     @_builtins.property
     def slots(self) -> _containers.RepeatedCompositeFieldContainer[_cluster_pb2.SlotRange]: ...
@@ -717,6 +732,12 @@ class MetaHeadRecord(_message.Message):
     def revocations(self) -> _containers.RepeatedCompositeFieldContainer[_cluster_pb2.Revocation]: ...
     @_builtins.property
     def restore(self) -> _cluster_pb2.ClusterRestore: ...
+    @_builtins.property
+    def web_documents(self) -> _containers.RepeatedCompositeFieldContainer[Global___CarriedDocument]:
+        """While shards are pending: the documents that the account `$web` had in the replaced shards,
+        such as admins and tokens. They are added to the shard that is installed.
+        """
+
     def __init__(
         self,
         *,
@@ -734,10 +755,11 @@ class MetaHeadRecord(_message.Message):
         revocations: _abc.Iterable[_cluster_pb2.Revocation] | None = ...,
         restore: _cluster_pb2.ClusterRestore | None = ...,
         installed_fingerprint: _builtins.bytes = ...,
+        web_documents: _abc.Iterable[Global___CarriedDocument] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["restore", b"restore", "settings", b"settings"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "epoch", b"epoch", "feature_level", b"feature_level", "format", b"format", "installed_fingerprint", b"installed_fingerprint", "last_child_shard", b"last_child_shard", "next_incarnation", b"next_incarnation", "next_job", b"next_job", "next_node_id", b"next_node_id", "restore", b"restore", "revocations", b"revocations", "settings", b"settings", "settings_version", b"settings_version", "slots", b"slots"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "epoch", b"epoch", "feature_level", b"feature_level", "format", b"format", "installed_fingerprint", b"installed_fingerprint", "last_child_shard", b"last_child_shard", "next_incarnation", b"next_incarnation", "next_job", b"next_job", "next_node_id", b"next_node_id", "restore", b"restore", "revocations", b"revocations", "settings", b"settings", "settings_version", b"settings_version", "slots", b"slots", "web_documents", b"web_documents"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -28,7 +28,7 @@ from mailraft.v1 import cluster_pb2 as mailraft_dot_v1_dot_cluster__pb2
 from mailraft.v1 import options_pb2 as mailraft_dot_v1_dot_options__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n*mailraft/internal/v1/restore_service.proto\x12\x14mailraft.internal.v1\x1a\x1fmailraft/internal/v1/meta.proto\x1a#mailraft/internal/v1/snapshot.proto\x1a\x19mailraft/v1/cluster.proto\x1a\x19mailraft/v1/options.proto\"\x13\n\x11GetRestoreRequest\"Y\n\x12GetRestoreResponse\x12$\n\x03map\x18\x01 \x01(\x0b\x32\x17.mailraft.v1.ClusterMap\x12\x1d\n\x15installed_fingerprint\x18\x02 \x01(\x0c\"Y\n\x14\x43hangeRestoreRequest\x12/\n\x04step\x18\x01 \x01(\x0b\x32!.mailraft.internal.v1.RestoreStep\x12\x10\n\x08if_epoch\x18\x02 \x01(\x04\"&\n\x15\x43hangeRestoreResponse\x12\r\n\x05\x65poch\x18\x01 \x01(\x04\"\x15\n\x13MeasureSpaceRequest\"/\n\x14MeasureSpaceResponse\x12\x17\n\x0f\x61vailable_bytes\x18\x01 \x01(\x12\"\xbe\x01\n\x13InstallShardRequest\x12\x38\n\x05\x62\x65gin\x18\x01 \x01(\x0b\x32\'.mailraft.internal.v1.InstallShardBeginH\x00\x12\x32\n\x04pack\x18\x02 \x01(\x0b\x32\".mailraft.internal.v1.SnapshotPackH\x00\x12\x30\n\x03\x65nd\x18\x03 \x01(\x0b\x32!.mailraft.internal.v1.SnapshotEndH\x00\x42\x07\n\x05\x66rame\"\x88\x01\n\x11InstallShardBegin\x12\x12\n\ncluster_id\x18\x01 \x01(\t\x12\x0f\n\x07\x61ttempt\x18\x02 \x01(\x04\x12\r\n\x05group\x18\x03 \x01(\r\x12\r\n\x05index\x18\x04 \x01(\x04\x12\x0c\n\x04term\x18\x05 \x01(\x04\x12\x0e\n\x06\x64igest\x18\x06 \x01(\x0c\x12\x12\n\nsize_bytes\x18\x07 \x01(\x04\"\x16\n\x14InstallShardResponse2\xf5\x01\n\x0eRestoreService\x12k\n\nGetRestore\x12\'.mailraft.internal.v1.GetRestoreRequest\x1a(.mailraft.internal.v1.GetRestoreResponse\"\n\xaa\xaa\xd2\x1b\x05\x08\x0b\x12\x01\x05\x12v\n\rChangeRestore\x12*.mailraft.internal.v1.ChangeRestoreRequest\x1a+.mailraft.internal.v1.ChangeRestoreResponse\"\x0c\xaa\xaa\xd2\x1b\x07\x08\x0b\x12\x01\x05\x18\x01\x32\xfa\x01\n\x0eInstallService\x12q\n\x0cMeasureSpace\x12).mailraft.internal.v1.MeasureSpaceRequest\x1a*.mailraft.internal.v1.MeasureSpaceResponse\"\n\xaa\xaa\xd2\x1b\x05\x08\x0b\x12\x01\x05\x12u\n\x0cInstallShard\x12).mailraft.internal.v1.InstallShardRequest\x1a*.mailraft.internal.v1.InstallShardResponse\"\x0c\xaa\xaa\xd2\x1b\x07\x08\x0b\x12\x01\x05\x18\x01(\x01\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n*mailraft/internal/v1/restore_service.proto\x12\x14mailraft.internal.v1\x1a\x1fmailraft/internal/v1/meta.proto\x1a#mailraft/internal/v1/snapshot.proto\x1a\x19mailraft/v1/cluster.proto\x1a\x19mailraft/v1/options.proto\"\x13\n\x11GetRestoreRequest\"\x97\x01\n\x12GetRestoreResponse\x12$\n\x03map\x18\x01 \x01(\x0b\x32\x17.mailraft.v1.ClusterMap\x12\x1d\n\x15installed_fingerprint\x18\x02 \x01(\x0c\x12<\n\rweb_documents\x18\x03 \x03(\x0b\x32%.mailraft.internal.v1.CarriedDocument\"Y\n\x14\x43hangeRestoreRequest\x12/\n\x04step\x18\x01 \x01(\x0b\x32!.mailraft.internal.v1.RestoreStep\x12\x10\n\x08if_epoch\x18\x02 \x01(\x04\"&\n\x15\x43hangeRestoreResponse\x12\r\n\x05\x65poch\x18\x01 \x01(\x04\"\x15\n\x13MeasureSpaceRequest\"/\n\x14MeasureSpaceResponse\x12\x17\n\x0f\x61vailable_bytes\x18\x01 \x01(\x12\"\xbe\x01\n\x13InstallShardRequest\x12\x38\n\x05\x62\x65gin\x18\x01 \x01(\x0b\x32\'.mailraft.internal.v1.InstallShardBeginH\x00\x12\x32\n\x04pack\x18\x02 \x01(\x0b\x32\".mailraft.internal.v1.SnapshotPackH\x00\x12\x30\n\x03\x65nd\x18\x03 \x01(\x0b\x32!.mailraft.internal.v1.SnapshotEndH\x00\x42\x07\n\x05\x66rame\"\x88\x01\n\x11InstallShardBegin\x12\x12\n\ncluster_id\x18\x01 \x01(\t\x12\x0f\n\x07\x61ttempt\x18\x02 \x01(\x04\x12\r\n\x05group\x18\x03 \x01(\r\x12\r\n\x05index\x18\x04 \x01(\x04\x12\x0c\n\x04term\x18\x05 \x01(\x04\x12\x0e\n\x06\x64igest\x18\x06 \x01(\x0c\x12\x12\n\nsize_bytes\x18\x07 \x01(\x04\"\x16\n\x14InstallShardResponse2\xf5\x01\n\x0eRestoreService\x12k\n\nGetRestore\x12\'.mailraft.internal.v1.GetRestoreRequest\x1a(.mailraft.internal.v1.GetRestoreResponse\"\n\xaa\xaa\xd2\x1b\x05\x08\x0b\x12\x01\x05\x12v\n\rChangeRestore\x12*.mailraft.internal.v1.ChangeRestoreRequest\x1a+.mailraft.internal.v1.ChangeRestoreResponse\"\x0c\xaa\xaa\xd2\x1b\x07\x08\x0b\x12\x01\x05\x18\x01\x32\xfa\x01\n\x0eInstallService\x12q\n\x0cMeasureSpace\x12).mailraft.internal.v1.MeasureSpaceRequest\x1a*.mailraft.internal.v1.MeasureSpaceResponse\"\n\xaa\xaa\xd2\x1b\x05\x08\x0b\x12\x01\x05\x12u\n\x0cInstallShard\x12).mailraft.internal.v1.InstallShardRequest\x1a*.mailraft.internal.v1.InstallShardResponse\"\x0c\xaa\xaa\xd2\x1b\x07\x08\x0b\x12\x01\x05\x18\x01(\x01\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -45,24 +45,24 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_INSTALLSERVICE'].methods_by_name['InstallShard']._serialized_options = b'\252\252\322\033\007\010\013\022\001\005\030\001'
   _globals['_GETRESTOREREQUEST']._serialized_start=192
   _globals['_GETRESTOREREQUEST']._serialized_end=211
-  _globals['_GETRESTORERESPONSE']._serialized_start=213
-  _globals['_GETRESTORERESPONSE']._serialized_end=302
-  _globals['_CHANGERESTOREREQUEST']._serialized_start=304
-  _globals['_CHANGERESTOREREQUEST']._serialized_end=393
-  _globals['_CHANGERESTORERESPONSE']._serialized_start=395
-  _globals['_CHANGERESTORERESPONSE']._serialized_end=433
-  _globals['_MEASURESPACEREQUEST']._serialized_start=435
-  _globals['_MEASURESPACEREQUEST']._serialized_end=456
-  _globals['_MEASURESPACERESPONSE']._serialized_start=458
-  _globals['_MEASURESPACERESPONSE']._serialized_end=505
-  _globals['_INSTALLSHARDREQUEST']._serialized_start=508
-  _globals['_INSTALLSHARDREQUEST']._serialized_end=698
-  _globals['_INSTALLSHARDBEGIN']._serialized_start=701
-  _globals['_INSTALLSHARDBEGIN']._serialized_end=837
-  _globals['_INSTALLSHARDRESPONSE']._serialized_start=839
-  _globals['_INSTALLSHARDRESPONSE']._serialized_end=861
-  _globals['_RESTORESERVICE']._serialized_start=864
-  _globals['_RESTORESERVICE']._serialized_end=1109
-  _globals['_INSTALLSERVICE']._serialized_start=1112
-  _globals['_INSTALLSERVICE']._serialized_end=1362
+  _globals['_GETRESTORERESPONSE']._serialized_start=214
+  _globals['_GETRESTORERESPONSE']._serialized_end=365
+  _globals['_CHANGERESTOREREQUEST']._serialized_start=367
+  _globals['_CHANGERESTOREREQUEST']._serialized_end=456
+  _globals['_CHANGERESTORERESPONSE']._serialized_start=458
+  _globals['_CHANGERESTORERESPONSE']._serialized_end=496
+  _globals['_MEASURESPACEREQUEST']._serialized_start=498
+  _globals['_MEASURESPACEREQUEST']._serialized_end=519
+  _globals['_MEASURESPACERESPONSE']._serialized_start=521
+  _globals['_MEASURESPACERESPONSE']._serialized_end=568
+  _globals['_INSTALLSHARDREQUEST']._serialized_start=571
+  _globals['_INSTALLSHARDREQUEST']._serialized_end=761
+  _globals['_INSTALLSHARDBEGIN']._serialized_start=764
+  _globals['_INSTALLSHARDBEGIN']._serialized_end=900
+  _globals['_INSTALLSHARDRESPONSE']._serialized_start=902
+  _globals['_INSTALLSHARDRESPONSE']._serialized_end=924
+  _globals['_RESTORESERVICE']._serialized_start=927
+  _globals['_RESTORESERVICE']._serialized_end=1172
+  _globals['_INSTALLSERVICE']._serialized_start=1175
+  _globals['_INSTALLSERVICE']._serialized_end=1425
 # @@protoc_insertion_point(module_scope)

@@ -5,8 +5,10 @@ The calls with which `mailraft restore cluster` installs the shards of a backup
 (docs/design/recovery.md). All of them require feature level 10.
 """
 
+from collections import abc as _abc
 from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
+from google.protobuf.internal import containers as _containers
 from mailraft.internal.v1 import meta_pb2 as _meta_pb2
 from mailraft.internal.v1 import snapshot_pb2 as _snapshot_pb2
 from mailraft.v1 import cluster_pb2 as _cluster_pb2
@@ -42,19 +44,23 @@ class GetRestoreResponse(_message.Message):
 
     MAP_FIELD_NUMBER: _builtins.int
     INSTALLED_FINGERPRINT_FIELD_NUMBER: _builtins.int
+    WEB_DOCUMENTS_FIELD_NUMBER: _builtins.int
     installed_fingerprint: _builtins.bytes
-    """See MetaHeadRecord.installed_fingerprint."""
+    """See MetaHeadRecord."""
     @_builtins.property
     def map(self) -> _cluster_pb2.ClusterMap: ...
+    @_builtins.property
+    def web_documents(self) -> _containers.RepeatedCompositeFieldContainer[_meta_pb2.CarriedDocument]: ...
     def __init__(
         self,
         *,
         map: _cluster_pb2.ClusterMap | None = ...,
         installed_fingerprint: _builtins.bytes = ...,
+        web_documents: _abc.Iterable[_meta_pb2.CarriedDocument] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["map", b"map"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["installed_fingerprint", b"installed_fingerprint", "map", b"map"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["installed_fingerprint", b"installed_fingerprint", "map", b"map", "web_documents", b"web_documents"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -141,9 +147,7 @@ Global___MeasureSpaceResponse: _TypeAlias = MeasureSpaceResponse  # noqa: Y015
 
 @_typing.final
 class InstallShardRequest(_message.Message):
-    """One frame of the stream, which consists of one `begin`, any number of `pack`s and one `end`. A
-    frame without any of them only shows that the sender is alive.
-    """
+    """One frame of the stream, which consists of one `begin`, any number of `pack`s and one `end`."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
