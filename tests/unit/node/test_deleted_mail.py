@@ -18,7 +18,7 @@ from mailraft.node.mailstore.queries import queries
 from mailraft.node.peers import digests
 from mailraft.node.runtime import erasure_schedule, full_disk_purge
 from mailraft.v1 import mailbox_pb2
-from mailraft.wire import feature_levels
+from mailraft.wire import feature_levels, tokens
 from mailraft.wire.slots import SLOTS
 from splitting import MIDDLE, ManualSplit, choose_names
 from three_nodes import wait_until
@@ -223,8 +223,10 @@ async def test_a_shorter_window_is_retroactive_only_on_request(cluster, obstacle
 
 async def test_an_outdated_purge_command_removes_nothing(cluster):
     """The state machine checks the window itself, and skips live and unknown messages."""
-    await cluster.mail.expunge_messages("alice", (await cluster.add_mail(2))[:1])
-    command = command_pb2.Command(purge_expunged={"account_id": "alice", "messages": [1, 2, 3]})
+    ids = await cluster.add_mail(2)
+    await cluster.mail.expunge_messages("alice", ids[:1])
+    numbers = [tokens.parse_message_id(ids[0]) + each for each in range(3)]
+    command = command_pb2.Command(purge_expunged={"account_id": "alice", "messages": numbers})
     await cluster.replica.propose(command, deadline_s=cluster.node.now_s() + 20)
     assert count_recoverable(cluster) == 1
     assert len(await cluster.list_mail()) == 1
@@ -239,7 +241,8 @@ async def test_a_message_that_is_purged_out_of_order_leaves_the_search_index(tmp
         assert b"secret" in node.read_index_text().lower()
         retention = mailbox_pb2.Retention(undelete_window_ms=0)
         await node.mail.update_mailbox(ACCOUNT, "INBOX", retention=retention)
-        command = command_pb2.Command(purge_expunged={"account_id": ACCOUNT, "messages": [2]})
+        numbers = [tokens.parse_message_id(ids[1])]
+        command = command_pb2.Command(purge_expunged={"account_id": ACCOUNT, "messages": numbers})
         replica = node.server.replica_for_account(ACCOUNT)
         await replica.propose(command, deadline_s=node.server.now_s() + 20)
         await node.index.fill()
@@ -282,8 +285,11 @@ async def test_an_early_purge_respects_the_windows_of_all_mailboxes(cluster):
 async def test_an_early_purge_reads_all_pages_of_all_accounts(cluster, monkeypatch, interruption):
     """It uses each account's own window, and stops as soon as the operator turns it off."""
     monkeypatch.setattr(full_disk_purge, "STEP_MESSAGES", 2)
+    offsets = {}
     for account in ("alice", "bob", "carol"):
-        await cluster.mail.expunge_messages(account, await cluster.add_mail(3, account=account))
+        ids = await cluster.add_mail(3, account=account)
+        await cluster.mail.expunge_messages(account, ids)
+        offsets[account] = tokens.parse_message_id(ids[0]) - 1
     for account in ("alice", "carol"):
         await cluster.mail.update_account(account, undelete_window_ms=MINUTE_MS)
     fill_disk(cluster)
@@ -293,7 +299,8 @@ async def test_an_early_purge_reads_all_pages_of_all_accounts(cluster, monkeypat
     pages = []
 
     async def run_and_interrupt(purger, replica, command):
-        pages.append(list(command.purge_expunged.messages))
+        action = command.purge_expunged
+        pages.append([each - offsets[action.account_id] for each in action.messages])
         count = await run_command(purger, replica, command)
         if interruption == "error":
             raise errors.NoLeaderError("the leader has changed")

@@ -15,7 +15,7 @@ import pytest
 from google.protobuf import message_factory
 from google.protobuf.descriptor import Descriptor
 from google.protobuf.message import DecodeError, Message
-from tests.unit.node.services.test_node import ALICE, FakeNode, item, request_id
+from tests.unit.node.services.test_node import ALICE, FIRST_MESSAGE, FakeNode, item, request_id
 from tests.unit.node.test_housekeeper import make_housekeeper
 
 import fuzzing
@@ -178,13 +178,13 @@ _VALID_VALUES: dict[str, object] = {
     "mailbox_id": "F1",
     "source_mailbox_id": "F1",
     "mailbox_ids": "F1",
-    "message_id": "M1",
-    "message_ids": "M1",
-    "ids": "M1",
+    "message_id": tokens.format_message_id(FIRST_MESSAGE),
+    "message_ids": tokens.format_message_id(FIRST_MESSAGE),
+    "ids": tokens.format_message_id(FIRST_MESSAGE),
     "blob_id": "B3-0",
-    "thread_ids": "T1",
-    "thread_id": "T1",
-    "since_state": tokens.encode_state(tokens.StateToken(0, 2, 1)),
+    "thread_ids": tokens.format_thread_id(FIRST_MESSAGE),
+    "thread_id": tokens.format_thread_id(FIRST_MESSAGE),
+    "since_state": tokens.encode_state(tokens.StateToken(0, FIRST_MESSAGE, 1)),
     "has_keyword": "$seen",
     "name": "a name",
     "paths": "name",

@@ -279,6 +279,7 @@ async def test_no_command_takes_an_incomplete_backup_for_a_complete_one(
         return any(tmp_path.rglob("last-backup"))
 
     await store_cold_messages(cluster, OLD[:2])
+    last_id = max([each.id async for each in cluster.mail.iter_messages("alice")])
     await store_messages(cluster.mail, RECENT)
     objects = dict(cluster.objects)
     cluster.before_request = fail_request
@@ -292,7 +293,8 @@ async def test_no_command_takes_an_incomplete_backup_for_a_complete_one(
     assert not has_recorded_backup()
     assert len(json.loads((await run("backup list -o json", 1)).stdout)["incomplete"]) == 1
     for command in ("backup verify", "restore account alice --into bob", "restore packs"):
-        assert re.search(r"message M2,? in '?INBOX", (await run(command, 1)).stderr), command
+        stderr = (await run(command, 1)).stderr
+        assert re.search(rf"message {last_id},? in '?INBOX", stderr), command
     assert len((await cluster.mail.list_messages("bob")).messages) == len(RECENT)
     assert (await run("restore packs --dry-run", 0)).stdout.startswith("dry run: ")
     assert (await run("restore packs -o json", 1)).stdout.count('"INBOX"') == 2

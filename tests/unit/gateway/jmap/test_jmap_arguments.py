@@ -55,7 +55,7 @@ async def _list_valid_calls(user):
     submission = {"identityId": identity["id"], "emailId": own_id, "envelope": envelope}
     return {
         "Email/get": {"ids": [email_id], "properties": ["bodyValues"], "maxBodyValueBytes": 1},
-        "Thread/get": {"ids": ["T1"]},
+        "Thread/get": {"ids": [(await user.get("Email", email_id, "threadId"))["threadId"]]},
         "Email/changes": {"sinceState": state, "maxChanges": 1},
         "Email/query": {**query, "position": 1, "limit": 1},
         "Email/queryChanges": {"sinceQueryState": state, "maxChanges": 1},

@@ -205,7 +205,7 @@ async def test_a_repeated_call_continues_the_work(node, monkeypatch):
     matches, is_stalled = TextMatcher.matches, asyncio.Event()
 
     async def stall_once(self, record):
-        if record.message == 3 and not is_stalled.is_set():
+        if record.message == tokens.parse_message_id(node.ids[2]) and not is_stalled.is_set():
             is_stalled.set()
             await asyncio.Event().wait()
         return await matches(self, record)

@@ -221,7 +221,8 @@ async def test_a_file_also_serves_the_lists_that_hide_deleted_messages(node):
 async def test_page_tokens_are_those_of_0_6_0(node):
     """A token holds the key and the number of a message, and outlasts that message."""
     scope = "SearchMessages", ACCOUNT, "", BY_SUBJECT.SerializeToString().hex(), ""
-    token = tokens.encode_page_token(scope, b"secret\0" + (2).to_bytes(8))
+    number = tokens.parse_message_id(node.ids[1])
+    token = tokens.encode_page_token(scope, b"secret\0" + number.to_bytes(8))
     page = await node.mail.search_messages(ACCOUNT, sort=[BY_SUBJECT], page_size=2)
     assert page.next_page_token == token
     await purge_secret(node)

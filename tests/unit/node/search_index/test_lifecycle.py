@@ -19,6 +19,8 @@ from mailraft.node.consensus.settings import RaftSettings
 from mailraft.node.mailstore.queries import search_rows
 from mailraft.node.search_index import manager
 from mailraft.node.search_index.database import IndexWriter
+from mailraft.node.services.accounts import first_ids
+from mailraft.wire import tokens
 from three_nodes import SHARD, ThreeNodes, deliver, wait_until
 
 pytestmark = pytest.mark.slow  # Most of these tests restart a node several times.
@@ -106,7 +108,9 @@ async def test_changes_under_an_older_release_are_caught_up(node: IndexedNode) -
 
 
 @pytest.mark.parametrize("replacement", ["older copy", "new store"])
-async def test_a_reused_message_number_is_not_mistaken(node: IndexedNode, replacement: str) -> None:
+async def test_a_reused_message_number_is_not_mistaken(
+    node: IndexedNode, replacement: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """The index is not used for a store in which the same numbers belong to other messages."""
     await node.append([make_message("first")])
     await node.stop()
@@ -122,6 +126,13 @@ async def test_a_reused_message_number_is_not_mistaken(node: IndexedNode, replac
     await node.start(enabled=False)
     await node.advance_clock(1)
     if replacement == "new store":
+        # Below feature level 10, a new store has the same numbers by itself.
+        choose = first_ids.set_first_numbers
+        monkeypatch.setattr(
+            first_ids,
+            "set_first_numbers",
+            lambda action, source, ms: choose(action, source, ms - 1),
+        )
         await node.create_account()
         await node.append([make_message("first")])
     assert await node.append([make_message("pear")]) == old
@@ -253,11 +264,13 @@ async def test_other_folding_rules_replace_the_index(
 async def test_a_damaged_index_is_rebuilt(node: IndexedNode) -> None:
     """A damaged or missing value never changes a result, and leads to a new index."""
     ids = set(await node.append([make_message("apple")] * 45))
+    first = min(map(tokens.parse_message_id, ids))
+    first_body = "SELECT body FROM chunks WHERE first = 0"
     for damage in (
         "UPDATE bitmaps SET bits = zeroblob(length(bits))",
         "UPDATE segments SET bounds = substr(bounds, 9)",
-        "UPDATE chunks SET body = (SELECT body FROM chunks WHERE first = 0) WHERE first = 45",
-        "DELETE FROM chunks WHERE first = 5",
+        f"UPDATE chunks SET body = ({first_body}) WHERE first = {first + 44}",  # noqa: S608
+        f"DELETE FROM chunks WHERE first = {first + 4}",  # noqa: S608
         "UPDATE accounts SET state = zeroblob(length(state))",
     ):
         assert await node.index.fill() == len(ids)
