@@ -23,10 +23,16 @@ def encode(ranges: Mapping[int, range]) -> bytes:
     return json.dumps(members, separators=(",", ":")).encode()
 
 
-async def read_lost_uids(client: AsyncClient, account_id: str, uid_validity: int) -> range:
-    """Return the UIDs that may have been lost in a mailbox. The range is usually empty."""
+async def read_ranges(client: AsyncClient, account_id: str) -> dict[int, range]:
+    """Return the UIDs that may have been lost in the mailboxes of an account, by UIDVALIDITY."""
     found = await client.get_documents(account_id, [DOCUMENT])
     try:
-        return range(*json.loads(found[DOCUMENT].content)[str(uid_validity)])
-    except (LookupError, TypeError, ValueError):
-        return range(0)
+        members = json.loads(found[DOCUMENT].content)
+        return {int(key): range(*each) for key, each in members.items()}
+    except (AttributeError, LookupError, TypeError, ValueError):
+        return {}
+
+
+async def read_lost_uids(client: AsyncClient, account_id: str, uid_validity: int) -> range:
+    """Return the UIDs that may have been lost in a mailbox. The range is usually empty."""
+    return (await read_ranges(client, account_id)).get(uid_validity, range(0))

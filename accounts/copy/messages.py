@@ -13,6 +13,7 @@ import datetime as dt
 import itertools
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Iterator, Sequence
+from dataclasses import replace
 
 from mailraft.accounts.copy.index import CopyIndex, CopyMode, Original
 from mailraft.accounts.copy.journal import AppendJournal
@@ -21,7 +22,9 @@ from mailraft.accounts.copy.policy import CopyPolicy, CopyResult
 from mailraft.accounts.copy.source import CopySource, DamagedMessageError
 from mailraft.accounts.copy.target import CopyTarget
 from mailraft.accounts.copy.threads import add_thread_references
+from mailraft.accounts.copy.uids import UidKeeper
 from mailraft.client import NewMessage
+from mailraft.v1.delivery_pb2 import AppendedMessage
 from mailraft.v1.message_pb2 import Membership, Message
 from mailraft.wire import errors
 
@@ -64,6 +67,7 @@ class MessageWriter:
         self._policy, self._result, self._on_appended = policy, result, on_appended
         # The UID of the last copy that is in its proper position, by the target's mailbox id.
         self._last_uids = defaultdict[str, int](int)
+        self.uids = UidKeeper(target, policy)
 
     def start_over(self) -> None:
         """Prepare for an index in which all memberships are pending again."""
@@ -74,7 +78,7 @@ class MessageWriter:
 
         Raises MessageNotFoundError if a copy has been expunged by someone else.
         """
-        missing = await self._find_missing(page, target_id)
+        missing = await self._find_missing(page, source_id, target_id)
 
         def get_kind(original: Original) -> tuple[bool, bool]:
             is_linked = bool(original.copy_id)
@@ -82,17 +86,20 @@ class MessageWriter:
 
         for (is_linked, is_deleted), run in itertools.groupby(missing, get_kind):
             if is_linked:
-                await self._link([each.copy_id for each in run], target_id, deleted=is_deleted)
+                await self._link_all(list(run), source_id, target_id, deleted=is_deleted)
             else:
                 for batch in _split_for_append([each.message for each in run]):
                     await self._append(batch, source_id, target_id)
         for each in page:
             self._index.mark_placed(each.message.id, source_id)
 
-    async def _find_missing(self, page: Sequence[Original], mailbox_id: str) -> list[Original]:
+    async def _find_missing(
+        self, page: Sequence[Original], source_id: str, mailbox_id: str
+    ) -> list[Original]:
         """Return the originals whose copies have to be added to a mailbox.
 
-        In a mirror, the copies that are out of order are removed from the mailbox first.
+        In a mirror, the copies that are out of order, or have a lower UID than their originals, are
+        removed from the mailbox first.
         """
         copies = await self._read_copies(page)
         missing, unlinked, expunged = list[Original](), list[str](), list[str]()
@@ -102,9 +109,12 @@ class MessageWriter:
                 if self._policy.stay_deleted:
                     continue
                 raise errors.MessageNotFoundError("a message was expunged during the copy")
+            lowest_uid = self._last_uids[mailbox_id] + 1
+            if self.uids.keeps_uids(mailbox_id):
+                lowest_uid = max(lowest_uid, _find_uid(original.message.memberships, source_id))
             if copy is None or not (uid := _find_uid(copy.memberships, mailbox_id)):
                 missing.append(original)
-            elif not self._policy.is_mirror or (not missing and uid > self._last_uids[mailbox_id]):
+            elif not self._policy.is_mirror or (not missing and uid >= lowest_uid):
                 self._last_uids[mailbox_id] = uid
             elif len(copy.memberships) > 1:
                 unlinked.append(copy.id)
@@ -125,6 +135,19 @@ class MessageWriter:
         copies = self._target.client.iter_selected_messages(self._target.account_id, ids)
         return {each.id: each async for each in copies}
 
+    async def _link_all(
+        self, originals: Sequence[Original], source_id: str, target_id: str, *, deleted: bool
+    ) -> None:
+        """Add existing copies to a mailbox. One call can assign only consecutive UIDs."""
+        wanted = [_find_uid(each.message.memberships, source_id) for each in originals]
+        uids = self.uids.choose_uids(target_id, wanted)
+        starts = [0]
+        starts += [each for each in range(1, len(uids)) if uids[each] > uids[each - 1] + 1]
+        for start, end in itertools.pairwise([*starts, len(uids)]):
+            await self.uids.skip_to(target_id, uids[start])
+            copy_ids = [each.copy_id for each in originals[start:end]]
+            await self._link(copy_ids, target_id, deleted=deleted)
+
     async def _link(self, copy_ids: Sequence[str], mailbox_id: str, *, deleted: bool) -> None:
         response = await self._target.write(
             self._target.client.update_memberships,
@@ -134,6 +157,7 @@ class MessageWriter:
         )
         if response.changed:
             self._last_uids[mailbox_id] = _find_uid(response.changed[-1].memberships, mailbox_id)
+            self.uids.record_uid(mailbox_id, self._last_uids[mailbox_id])
 
     async def _append(self, batch: Sequence[Message], source_id: str, target_id: str) -> None:
         small = await self._source.read_small_bodies(batch)
@@ -157,17 +181,36 @@ class MessageWriter:
         if not new:
             return
         new = await add_thread_references(self._target, self._index, originals, new)
-        changes = self._journal.build_changes([each.id for each in originals])
-        appended = await self._target.append(new, target_id, changes)
+        appended = await self._store(originals, new, source_id, target_id)
         pairs = list(zip(originals, appended, strict=True))
         self._journal.add([(original.id, copy.message_id) for original, copy in pairs])
         self._last_uids[target_id] = appended[-1].memberships[0].uid
+        self.uids.record_uid(target_id, self._last_uids[target_id])
         for original, copy in pairs:
             self._index.put_pair(original.id, copy.message_id, copy.blob_id, CopyMode.MATCH)
             self._index.mark_compared(original.id)
             self._result.appended += 1
             self._result.new_bytes += original.size_bytes
         await self._on_appended([(original, copy.message_id) for original, copy in pairs])
+
+    async def _store(
+        self,
+        originals: Sequence[Message],
+        new: Sequence[NewMessage],
+        source_id: str,
+        target_id: str,
+    ) -> Sequence[AppendedMessage]:
+        """Append copies together with their journal, if possible under their originals' UIDs."""
+        changes = self._journal.build_changes([each.id for each in originals])
+        if self.uids.keeps_uids(target_id):
+            wanted = [_find_uid(each.memberships, source_id) for each in originals]
+            uids = self.uids.choose_uids(target_id, wanted)
+            numbered = [replace(each, uid=uid) for each, uid in zip(new, uids, strict=True)]
+            try:
+                return await self._target.append(numbered, target_id, changes)
+            except errors.BadFieldError:  # A delivery has taken the UID. Other causes recur below.
+                self.uids.exclude(target_id)
+        return await self._target.append(new, target_id, changes)
 
     async def update_copies(self, plan: MailboxPlan) -> None:
         """Set the flags of the copies, and remove them from mailboxes that their originals left."""

@@ -20,10 +20,10 @@ __all__ = ["AccountMirror", "CopySupersededError", "finish_handover"]
 class AccountMirror:
     """A copy of a live account, as a context manager.
 
-    Messages and mailboxes get new ids and UIDs, and expunged messages are dropped. POP3 UIDLs stay
-    the same. Mail that is delivered to the target itself is kept. From feature level 4, a new
-    mirror resumes the work of an earlier one on the same target, and makes that one's writes fail.
-    Call `finish_handover` once the source has been deleted.
+    Messages and mailboxes get new ids and UIDVALIDITY values, and expunged messages are dropped.
+    UIDs and POP3 UIDLs stay the same. Mail that is delivered to the target itself is kept. From
+    feature level 4, a new mirror resumes the work of an earlier one on the same target, and makes
+    that one's writes fail. Call `finish_handover` once the source has been deleted.
     """
 
     def __init__(

@@ -17,6 +17,7 @@ from mailraft.accounts.copy.mailboxes import MailboxPlan, MailboxPlanner
 from mailraft.accounts.copy.matching import FetchHashes, MessageMatcher
 from mailraft.accounts.copy.messages import MessageWriter, PairsCallback
 from mailraft.accounts.copy.policy import CopyPolicy, CopyResult
+from mailraft.accounts.copy.scripts import ScriptTranslator
 from mailraft.accounts.copy.source import CopySource, SourceScan
 from mailraft.accounts.copy.target import CopyTarget, read_state
 from mailraft.accounts.copy.uidls import copy_uidls
@@ -71,7 +72,8 @@ class Reconciler:
         self._fetch_hashes, self._on_found = fetch_hashes, on_found
         self.result, self.index = result, CopyIndex()
         self._journal = CopyJournal(target)
-        self.documents = DocumentWriter(source, target, policy, self.result)
+        self._scripts = ScriptTranslator(source, policy, result)
+        self.documents = DocumentWriter(self._scripts, target, policy, self.result)
         self._messages = MessageWriter(
             source, target, self.index, journal or self._journal, policy, self.result, on_appended
         )
@@ -124,7 +126,7 @@ class Reconciler:
                 result.appended += 1
                 result.new_bytes += each.message.size_bytes
         if not self._policy.is_partial:
-            await self.documents.write(scan, dry_run=True)
+            await self.documents.write(self._scripts.set_mailbox_ids(plan.ids, scan), dry_run=True)
 
     async def _run_pass(self, previous_state: str) -> str:
         if not previous_state:
@@ -147,6 +149,9 @@ class Reconciler:
         self.mailbox_ids = plan.ids
         await mailboxes.apply_plan(self._target, plan, current)
         self.result.mailboxes += len(plan.write)
+        await self._messages.uids.start_pass(plan.ids, current)
+        scan = self._scripts.set_mailbox_ids(plan.ids, scan)
+        await self._scripts.update_existing(self._target)
         # Mail that arrives during a long copy must be filtered, and its scripts need the mailboxes.
         if not self._policy.is_partial:
             await self.documents.write(scan)
@@ -154,7 +159,10 @@ class Reconciler:
             await self._add_keyword_spellings(scan.inbox)
         if self._on_found is not None:
             await self._report_pairs(self._on_found)
+        await self._messages.uids.mark_incomplete(scan.mailboxes, plan.ids)
         await self._write_messages(scan, plan)
+        if not self.result.damaged:  # A client may have the last copy of such a message.
+            await self._messages.uids.mark_complete(scan.mailboxes, plan.ids)
         self.result.left = await mailboxes.remove_surplus(self._target, plan)
         self.result.mailboxes += len(plan.surplus) - len(self.result.left)
         self.documents.check_complete()
@@ -184,6 +192,8 @@ class Reconciler:
             self._note_expiry(scan, current, plan)
         result.changed, result.deleted = max(result.changed, matcher.changed), matcher.deleted
         for each in self.index.iter_unmatched():
+            for membership in each.memberships:
+                self._messages.uids.exclude(membership.mailbox_id)
             is_new = start_modseq is not None and each.created_modseq > start_modseq
             if policy.keep or policy.is_mirror or is_new:
                 result.kept += 1
@@ -213,6 +223,7 @@ class Reconciler:
                 await self._messages.fill(page, mailbox.id, plan.ids[mailbox.id])
                 if mailbox.id == INBOX_ID and has_all_uidls:
                     await self._copy_uidls([each.message.id for each in page])
+            await self._messages.uids.finish_mailbox(mailbox, plan.ids[mailbox.id])
             if mailbox.id == INBOX_ID and not has_all_uidls:
                 for ids in self.index.iter_original_ids(INBOX_ID):
                     await self._copy_uidls(ids)

@@ -44,7 +44,11 @@ async def compare_account(
         await asyncio.to_thread(_MailComparer(listing).run)
         if scripts is not None:
             store = AccountScripts(client, account)
-            async for difference in compare_scripts(scripts, store, _build_adapter(listing)):
+            pairs = listing.folders.values()
+            new_ids = {each.old.exported_id: each.new.id for each in pairs if each.old and each.new}
+            new_ids.pop("", None)  # Only an export has IDs.
+            adapter = _build_adapter(listing)
+            async for difference in compare_scripts(scripts, store, adapter, new_ids):
                 listing.tables.add_difference(*difference)
     except sqlite3.OperationalError as error:
         space = TemporarySpace.choose_for_sqlite()

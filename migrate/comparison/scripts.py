@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Mapping
 
+from mailraft.accounts.scripts.mailbox_ids import translate_mailbox_ids
 from mailraft.accounts.scripts.script_errors import ScriptStoreError
 from mailraft.accounts.scripts.store import AccountScripts
 from mailraft.accounts.scripts.validation import validate_script
@@ -13,9 +14,15 @@ from mailraft.migrate.sources.sieve_scripts import SourceScripts
 
 
 async def compare_scripts(
-    old: SourceScripts, store: AccountScripts, adapter: MailboxNameAdapter
+    old: SourceScripts,
+    store: AccountScripts,
+    adapter: MailboxNameAdapter,
+    new_ids: Mapping[str, str],
 ) -> AsyncIterator[Difference]:
-    """Yield the differences in the scripts, and in the choice of the active one."""
+    """Yield the differences in the scripts, and in the choice of the active one.
+
+    `new_ids` has the ID of each mailbox by the ID that it has in an export.
+    """
     for problem in old.problems:
         yield Difference(DifferenceKind.UNREADABLE, "Sieve script", problem)
     stored = await store.list()
@@ -23,7 +30,7 @@ async def compare_scripts(
     for name, source in old.sources.items():
         if name not in names:
             yield Difference(DifferenceKind.MISSING_SCRIPT, name, "only the old server has it")
-        elif not await _has_same_rules(store, name, source, adapter):
+        elif not await _has_same_rules(store, name, source, adapter, new_ids):
             yield Difference(DifferenceKind.CHANGED_SCRIPT, name, "its text differs")
     for name in names - old.paths.keys():
         yield Difference(DifferenceKind.EXTRA_SCRIPT, name, "it was not found on the old server")
@@ -38,7 +45,11 @@ async def compare_scripts(
 
 
 async def _has_same_rules(
-    store: AccountScripts, name: str, source: bytes, adapter: MailboxNameAdapter
+    store: AccountScripts,
+    name: str,
+    source: bytes,
+    adapter: MailboxNameAdapter,
+    new_ids: Mapping[str, str],
 ) -> bool:
     """Return whether a stored script equals its source, apart from what an import converts."""
     try:
@@ -48,4 +59,5 @@ async def _has_same_rules(
         valid = await validate_script(source, name)
     except ScriptStoreError:
         return False
-    return stored in (valid.source, adapter.adapt(valid.source).source)
+    adapted = adapter.adapt(valid.source).source
+    return stored in (valid.source, adapted, translate_mailbox_ids(adapted, new_ids).source)

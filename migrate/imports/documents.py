@@ -10,10 +10,11 @@ from __future__ import annotations
 import hashlib
 import os
 import time
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from itertools import islice
 from pathlib import Path
 
+from mailraft.accounts.scripts.mailbox_ids import translate_mailbox_ids
 from mailraft.accounts.scripts.script_errors import ScriptStoreError
 from mailraft.accounts.scripts.store import ACTIVE_DOCUMENT, SCRIPTS_PREFIX, AccountScripts
 from mailraft.accounts.scripts.validation import validate_script
@@ -66,8 +67,9 @@ async def import_documents(
             "run `mailraft upgrade finalize` and import again"
         )
         return None
-    script_import = None if scripts is None else ScriptImport(account, scripts)
-    if script_import is not None:
+    script_import = None
+    if scripts is not None:
+        script_import = ScriptImport(account, scripts, is_export=document_file is not None)
         await script_import.run()
     if document_file is not None:
         await _import_document_file(account, document_file, level)
@@ -95,7 +97,8 @@ async def _report_unchecked_script(account: ImportAccount) -> None:
 class ScriptImport:
     """One import of the scripts of a source."""
 
-    def __init__(self, account: ImportAccount, found: SourceScripts) -> None:
+    def __init__(self, account: ImportAccount, found: SourceScripts, *, is_export: bool) -> None:
+        self._is_export = is_export
         self._state, self._report, self._found = account.state, account.report, found
         self._store = AccountScripts(account.client, account.name)
         self._account = account
@@ -150,11 +153,20 @@ class ScriptImport:
             self._state.save_document_digests({key: b"", _SOURCE_PREFIX + key: b""})
             self._report.notes.append(f'the Sieve script "{name}" was deleted, as in the source')
 
-    async def adapt_mailbox_names(self, imported_ids: Collection[str]) -> None:
-        """Make the scripts name the imported mailboxes, and report the rules that may not."""
+    async def adapt_mailbox_names(
+        self, imported_ids: Collection[str], new_ids: Mapping[str, str]
+    ) -> None:
+        """Make the scripts name the imported mailboxes, and report the rules that may not.
+
+        `new_ids` has the ID of each of these mailboxes by the ID that it has in an export.
+        """
         adapter = await self._build_adapter(imported_ids)
         for name, source in self._unchanged.items():
             adapted, remarks = adapter.adapt(source)
+            if self._is_export:
+                adapted, problem = translate_mailbox_ids(adapted, new_ids)
+                if problem:
+                    self._report.notes.append(f'the Sieve script "{name}" {problem}')
             try:
                 current = await self._store.get(name)
                 if _compute_digest(current) != self._state.get_document_digest(
@@ -184,6 +196,8 @@ class ScriptImport:
         is_move = self._account.mode.is_move
         if _compute_digest(source) != previous_source or (is_move and not is_as_stored):
             adapted = adapter.adapt(source).source
+            if self._is_export:
+                adapted = _withhold_mailbox_ids(adapted, current)
             is_different = not is_as_stored and current not in (None, source, adapted)
             if is_different and not is_move:
                 raise ScriptStoreError(
@@ -242,6 +256,14 @@ class ScriptImport:
                     f'the Sieve script "{name or current}" was {action}, as in the source'
                 )
         self._state.save_document_digests({ACTIVE_DOCUMENT: digest})
+
+
+def _withhold_mailbox_ids(exported: bytes, current: bytes | None) -> bytes:
+    """Return the script to store until the mailboxes exist, whose old IDs must not name others."""
+    withheld = translate_mailbox_ids(exported, {}).source
+    if current is not None and translate_mailbox_ids(current, {}).source == withheld:
+        return current
+    return withheld
 
 
 async def _import_document_file(account: ImportAccount, path: Path, level: int) -> None:

@@ -78,6 +78,7 @@ class Importer:
         *,
         expunge: bool = False,
         keep_uids: bool = False,
+        uid_gap: bool = True,
         again: bool = False,
         scripts: SourceScripts | None = None,
         document_file: Path | None = None,
@@ -91,6 +92,7 @@ class Importer:
         `expunge` removes the messages that are no longer in the source. `keep_uids` preserves the
         UIDs of the source. `again` reimports the messages that were expunged from the account.
         `scripts` and `document_file` are imported before the mail, which may take hours.
+        With `uid_gap`, the kept UIDs of an export are followed by a gap for those that it lacks.
         `uidl_options` update those of earlier runs, and require that UIDs are preserved.
 
         `location` identifies the source. If the `guard` refuses it, or if that of a move has
@@ -101,7 +103,7 @@ class Importer:
         if self._mailbox:
             only_mailbox = await account.client.find_mailbox(account.name, self._mailbox)
         mailbox_id = only_mailbox.id if only_mailbox else ""
-        mailboxes = MailboxMapper(account, only_mailbox, keep_uids)
+        mailboxes = MailboxMapper(account, only_mailbox, keep_uids, uid_gap=uid_gap)
         reconciler = StateReconciler(account, self._source, mailboxes)
         await reconciler.run(location, mailbox_id, guard, again=again)
         keep_uids = mailboxes.keeps_uids
@@ -126,7 +128,9 @@ class Importer:
                 await mailboxes.remove_obsolete()
         await mailboxes.report_changed_uids()
         if script_import is not None:
-            await script_import.adapt_mailbox_names(mailboxes.list_target_ids())
+            await script_import.adapt_mailbox_names(
+                mailboxes.list_target_ids(), mailboxes.map_exported_ids()
+            )
         self.targets = mailboxes.list_targets()
         return self.report
 

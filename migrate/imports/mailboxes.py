@@ -14,6 +14,7 @@ from functools import partial
 from mailraft.accounts.expiring_roles import assign_inferred_role, is_guess
 from mailraft.accounts.shares.private_mailboxes import create_private_mailbox
 from mailraft.accounts.special_use import suggest_role
+from mailraft.accounts.uid_gaps import choose_uid_after_gap, has_uid_gap
 from mailraft.client import MailboxRole
 from mailraft.client.paths import split_paths
 from mailraft.migrate.folders import INBOX
@@ -47,6 +48,7 @@ class TargetMailbox:
     id: str
     uid_next: int  # The last known UIDNEXT of the mailbox.
     keeps_uids: bool = False
+    had_gap: bool = False  # An earlier run has made the mailbox continue far above its export.
     # This maps the source UIDs that could not be kept to those in the account.
     changed_uids: dict[int, int] = field(default_factory=dict)
 
@@ -62,9 +64,15 @@ class TargetMailbox:
 
 class MailboxMapper:
     def __init__(
-        self, account: ImportAccount, only: mailbox_pb2.Mailbox | None, keep_uids: bool
+        self,
+        account: ImportAccount,
+        only: mailbox_pb2.Mailbox | None,
+        keep_uids: bool,
+        *,
+        uid_gap: bool = True,
     ) -> None:
         """Prepare the mapping. If `only` is given, all mail goes to that mailbox."""
+        self._leaves_gap = uid_gap
         self._account, self._client, self._keep_uids = account, account.client, keep_uids
         self._only = TargetMailbox(SourceFolder(()), only.id, only.uid_next) if only else None
         self._existing: dict[tuple[str, ...], mailbox_pb2.Mailbox] = {}
@@ -111,6 +119,11 @@ class MailboxMapper:
     def list_target_ids(self) -> set[str]:
         """Return the ids of the mailboxes for the source folders that have been opened."""
         return {each.id for each in self._targets.values()}
+
+    def map_exported_ids(self) -> dict[str, str]:
+        """Return the ID of the mailbox for each opened folder of an export, by its ID there."""
+        targets = self._targets.values()
+        return {each.folder.exported_id: each.id for each in targets if each.folder.exported_id}
 
     def has_same_uid_validity(self, folder: SourceFolder) -> bool:
         """Return whether a source folder has the UIDVALIDITY of its mailbox in the account."""
@@ -196,7 +209,9 @@ class MailboxMapper:
         mailbox = self._existing.get(path) or await self._create(path, role, folder.subscribed)
         await self._update_subscription(folder, mailbox)
         keeps_uids = self.keeps_uids and await self._adopt_uid_validity(folder, mailbox)
-        self._targets[folder.path] = TargetMailbox(folder, mailbox.id, mailbox.uid_next, keeps_uids)
+        target = TargetMailbox(folder, mailbox.id, mailbox.uid_next, keeps_uids)
+        target.had_gap = bool(folder.exported_id) and has_uid_gap(folder.uid_next, mailbox.uid_next)
+        self._targets[folder.path] = target
 
     def _defer_guess(self, path: tuple[str, ...], role: MailboxRole) -> MailboxRole:
         """Return the role for a new mailbox. A guess waits, because the real Trash may follow."""
@@ -328,12 +343,24 @@ class MailboxMapper:
             target.uid_next = updated.uid_next
 
     async def finish_uids(self) -> None:
-        """Raise each UIDNEXT to that of the source.
+        """Raise each UIDNEXT to that of the source, or far above that of an export.
 
-        This prevents reuse of the UIDs of messages that were expunged in the source.
+        This prevents reuse of the UIDs of messages that were expunged in the source, or that
+        arrived after the export.
         """
         for target in self._targets.values():
-            await self.skip_to(target, target.folder.uid_next)
+            uid_next = target.folder.uid_next
+            if self._needs_gap(target):
+                # The index of an export by 0.3.0 has no UIDNEXT.
+                uid_next = choose_uid_after_gap(max(uid_next, target.uid_next))
+            await self.skip_to(target, uid_next)
+
+    def _needs_gap(self, target: TargetMailbox) -> bool:
+        """Return whether a mailbox has yet to skip the UIDs that its export does not know."""
+        # A migration ends with an import of the source's last state.
+        if not target.folder.exported_id or self._account.mode.is_migration:
+            return False
+        return self._leaves_gap and not has_uid_gap(target.folder.uid_next, target.uid_next)
 
     async def report_changed_uids(self) -> None:
         """Report the UIDs that could not be kept, as skipped if a client may confuse messages."""
@@ -354,7 +381,8 @@ class MailboxMapper:
         mode = self._account.mode
         if mode is ImportMode.AFTER_MOVE:  # No client has seen a late delivery on the old server.
             return False
-        if mode is ImportMode.ORDINARY:
+        # The UIDs in a gap have not been assigned here.
+        if mode is ImportMode.ORDINARY and not target.had_gap:
             return True
         if min(target.changed_uids.values()) < target.folder.uid_next:
             return True

@@ -144,6 +144,7 @@ class ExportMetadata:
             role,
             find_entry.uid_validity,
             is_role_uncertain=True,
+            exported_id=find_entry.mailbox_id,
         )
 
 

@@ -214,6 +214,7 @@ class FileSource:
                 path=indexed_folder.path,
                 role=indexed_folder.role,
                 is_role_uncertain=indexed_folder.is_role_uncertain,
+                exported_id=indexed_folder.exported_id,
             )
             yield folder
         else:  # Version 0.3.0 wrote the UIDs only to the index.

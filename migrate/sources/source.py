@@ -28,6 +28,7 @@ class SourceFolder:
     acl: tuple[ForeignAclEntry, ...] = ()  # The rights of users other than the owner.
     # The index of an export does not say whether a role was once inferred from the name.
     is_role_uncertain: bool = False
+    exported_id: str = ""  # The ID of the mailbox, if the source is a mailraft export.
 
 
 class Pop3Identity(NamedTuple):

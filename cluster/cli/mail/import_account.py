@@ -61,6 +61,7 @@ class ImportOptions:
     token_file: Path | None
     no_sieve: bool
     uidl_options: UidlOptions | None
+    uid_gap: bool = True
     sharing: SharingPolicy | None = None  # Without a policy, no access rights are imported.
     global_acl: GlobalAcl | None = None
     # This is the import of a move. It refuses a source that has nothing in common with the mail of
@@ -137,6 +138,7 @@ async def import_account(
                 await importer.run(
                     expunge=options.expunge,
                     keep_uids=options.keep_uids,
+                    uid_gap=options.uid_gap,
                     again=options.again,
                     scripts=scripts,
                     document_file=None if options.mailbox else document_file,

@@ -59,6 +59,15 @@ async def import_(
             "preserve them too.",
         ),
     ] = False,
+    no_uid_gap: Annotated[
+        bool,
+        typer.Option(
+            "--no-uid-gap",
+            help="With --keep-uids, give new mail the UIDs that directly follow those of a "
+            "mailraft export, so that a later export can keep its UIDs too. Omit it in the last "
+            "import.",
+        ),
+    ] = False,
     again: Annotated[
         bool,
         typer.Option(
@@ -176,6 +185,7 @@ async def import_(
         create=create,
         expunge=expunge,
         keep_uids=keep_uids,
+        uid_gap=not no_uid_gap,
         again=again,
         dialect=dialect,
         password_file=password_file,

@@ -41,7 +41,7 @@ async def rename(
     Mailboxes, messages, flags, dates, quota, passwords, Sieve scripts and queued outgoing mail are
     copied, but expunged messages are not. The old account stays online until the copy is complete.
     Its name then becomes an alias, so it still receives mail and serves as a login name, and other
-    aliases are updated. Mail clients must download the mail again. Copying passwords requires the
+    aliases are updated. Most IMAP clients download the mail again. Copying passwords requires the
     admin certificate. Run the command again to resume after an interruption.
 
     Example: mailraft account rename alice alice.miller

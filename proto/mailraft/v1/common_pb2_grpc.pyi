@@ -13,7 +13,9 @@ Conventions of the package:
   in login.proto.
 * The IDs of mailboxes, messages, threads and blobs are opaque, are chosen by the store, and are
   scoped to the account. They match the JMAP Id type (RFC 8620 section 1.2: 1 to 255 characters
-  from A-Z a-z 0-9 - _).
+  from A-Z a-z 0-9 - _). From feature level 10, the ID of a message, a thread or a mailbox names
+  the same object or none, even in a renamed, restored or recreated account. Only the INBOX has
+  the same ID in every account.
 * Times are int64 fields named `..._ms`, in milliseconds since the Unix epoch (UTC). Durations
   are also named `..._ms`, and sizes are named `..._bytes`.
 * A `request_id` is a 16-byte UUIDv7 (RFC 9562 section 5.7) that is scoped to the account. Every

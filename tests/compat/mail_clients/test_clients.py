@@ -11,6 +11,7 @@ import re
 import shutil
 import ssl
 import subprocess
+import sys
 import time
 from collections.abc import AsyncIterator, Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -154,6 +155,58 @@ def test_synchronization_works_in_both_directions(
     assert imap.search("FLAGGED") == [1]
     assert imap.search() == [1, 3, *range(5, MESSAGE_COUNT + 3)]
     assert synchronize() == files
+
+
+@pytest.mark.parametrize("operation", ["rename", "restore", "lossy restore"])
+def test_mbsync_continues_in_a_copy_of_its_account(
+    operation: str, cluster: LocalCluster, imap: IMAPClient, tmp_path: Path
+) -> None:
+    """It accepts the new UIDVALIDITY, keeps its files, and fetches the mail that arrives later.
+
+    If it has a message that the backup lacks, it stops instead of deleting the last copy.
+    """
+    config = tmp_path / "config"
+    config.write_text(
+        SYNCHRONIZERS["mbsync -a"].format(port=imap.port, certs=cluster.certs_folder, home=tmp_path)
+    )
+    (tmp_path / "mail").mkdir()
+
+    def synchronize() -> set[Path]:
+        run(tmp_path, "mbsync", "-a", "-c", config)
+        return set(tmp_path.glob("mail/*/[cn][ue][rw]/*"))
+
+    def run_command(*arguments: str | Path) -> None:
+        connection = "--server", cluster.router_address, "--certs", cluster.certs_folder
+        run(tmp_path, sys.executable, "-m", "mailraft.cluster.cli", *arguments, *connection)
+
+    imap.copy([1, 2, 3], "Archive")
+    synchronize()
+    imap.delete_messages([1, 5, MESSAGE_COUNT])
+    imap.expunge()
+    before = synchronize()
+    assert len(before) == MESSAGE_COUNT
+    imap.close_folder()
+    if operation == "rename":
+        run_command("account", "rename", "alice", "alice.miller", "--yes")
+    else:
+        run_command("backup", "create", "--store", tmp_path / "store")
+        if operation == "lossy restore":
+            imap.append("INBOX", make_message(99))
+            before = synchronize()
+        run_command("account", "delete", "alice", "--yes")
+        run_command("restore", "account", "alice", "--store", tmp_path / "store")
+    (tmp_path / "new.eml").write_bytes(make_message(100))
+    name = "alice.miller" if operation == "rename" else "alice"
+    run_command("mail", "deliver", tmp_path / "new.eml", "--to", name)
+    if operation == "lossy restore":
+        with pytest.raises(AssertionError, match="backup that lacks your mail from UID 31"):
+            synchronize()
+        assert set(tmp_path.glob("mail/*/[cn][ue][rw]/*")) == before
+        return
+    after = synchronize()
+    assert before < after
+    [added] = after - before
+    assert b"Subject: mail 100" in added.read_bytes()
 
 
 def test_neomutt(cluster: LocalCluster, imap: IMAPClient, tmp_path: Path) -> None:

@@ -65,7 +65,7 @@ NOT_COPIED = {
         AccountRecord.highest_merged_thread Mailbox.uid_validity Mailbox.uid_next
         MailboxRecord.uid_validity MailboxRecord.uid_next Message.id Message.blob_id
         Message.thread_id Message.original_id Message.original_thread_id Membership.uid_validity
-        Membership.uid Membership.saved_time_ms
+        Membership.saved_time_ms
     """,
     "The operation adds documents of its own.": "Account.documents Account.document_collections",
     "They track the maintenance of the original, and its expunged mail.": """
