@@ -179,9 +179,15 @@ class DocumentWriter:
 
     def _plan_restore(self, original: Document, copy: Document | None) -> Iterator[PutDocument]:
         name, policy = original.name, self._policy
-        if copy is not None:
-            if _get_value(original) == _get_value(copy):
+        if copy is not None and _get_value(original) == _get_value(copy):
+            return
+        if policy.document_etags is not None:
+            if name not in policy.document_etags:
                 return
+            if policy.document_etags[name] != (copy.etag if copy else ""):
+                self._result.add_note(f"{name!r} was changed during the restore, and was kept")
+                return
+        elif copy is not None:
             # A forced recovery can revert a document to a version that is older than the backup.
             is_reverted = (
                 policy.keep_later_changes and copy.modified_time_ms < original.modified_time_ms
@@ -192,6 +198,8 @@ class DocumentWriter:
             self._add_script_note(name, "was replaced with the version in the backup")
         elif get_kind(name) is documents.OUT_OF_OFFICE:
             self._result.add_note("the out-of-office reply is restored as it was in the backup")
+        if name == ACTIVE_DOCUMENT and policy.follows_recovery and policy.document_etags is None:
+            self._note_activation(original)
         yield PutDocument(
             name,
             original.content,
@@ -200,6 +208,10 @@ class DocumentWriter:
             if_etag=copy.etag if copy else None,
             if_absent=copy is None,
         )
+
+    def _note_activation(self, active: Document) -> None:
+        if script := active.content.decode(errors="replace"):
+            self._add_script_note(SCRIPTS_PREFIX + script, "is activated")
 
     def _add_script_note(self, name: str, text: str) -> None:
         if get_kind(name) is documents.SCRIPTS:
@@ -292,9 +304,14 @@ class DocumentWriter:
         return (await self._source.read_documents([name]))[name].content
 
     def _build_marker(self, subject: str) -> PutDocument:
-        digest = hashlib.sha256(f"{self._source.identity}\n{subject}".encode()).hexdigest()
-        name = documents.RESTORE_MARKERS.prefix + digest[:32]
+        name = format_marker_name(self._source.identity, subject)
         return PutDocument(name, expire_time_ms=now_ms() + MARKER_LIFETIME_MS, if_absent=True)
+
+
+def format_marker_name(source_identity: str, subject: str) -> str:
+    """Return the name of the document that records a step, such as the requeuing of a mail."""
+    digest = hashlib.sha256(f"{source_identity}\n{subject}".encode()).hexdigest()
+    return documents.RESTORE_MARKERS.prefix + digest[:32]
 
 
 def _describe_unsent(name: str, content: bytes) -> str:

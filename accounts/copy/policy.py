@@ -26,6 +26,9 @@ class CopyPolicy:
     # With `keep`, this is given the ids of an original mailbox and of a target's mailbox at its
     # path. If it returns False, the two are not merged, and the original gets another name.
     may_merge: Callable[[str, str], bool] | None = None
+    # If this is set, the caller has chosen the documents that are written, and reports on them.
+    # Each has the etag of the version that it replaces, or "" if the target must lack it.
+    document_etags: Mapping[str, str] | None = None
 
     @property
     def is_mirror(self) -> bool:

@@ -384,6 +384,27 @@ class BackupNodeClient:
 
         return await self.call_with_retries(account_id, send)
 
+    async def fetch_history(self, account_id: str, after_modseq: int) -> pb.AccountHistory | None:
+        """Return the history of an account after a MODSEQ, or None from a node before 1.1.0."""
+
+        async def send(node: int) -> pb.AccountHistory | None:
+            request = pb.ReadHistoryRequest(
+                group=find_shard(self.map, account_id),
+                account_id=account_id,
+                after_modseq=after_modseq,
+            )
+            history = pb.AccountHistory()
+            try:
+                async for each in self._get_stub(node).ReadHistory(request, timeout=CONTENTS_S_MAX):
+                    history.MergeFrom(each.history)
+            except grpc.aio.AioRpcError as error:
+                if error.code() == grpc.StatusCode.UNIMPLEMENTED:
+                    return None
+                raise
+            return history
+
+        return await self.call_with_retries(account_id, send)
+
     async def fetch_divergence_points(
         self, account_ids: Sequence[str]
     ) -> dict[str, Sequence[record_pb2.DivergencePointRecord]]:

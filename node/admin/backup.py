@@ -32,6 +32,7 @@ from mailraft.node.engine.errors import CorruptionError, EngineError
 from mailraft.node.mailstore import divergence_points
 from mailraft.node.mailstore.accounts.name_pointers import list_forwarding_targets
 from mailraft.node.mailstore.splits import ownership
+from mailraft.node.repair.account_history import iter_history
 from mailraft.node.repair.body_repair import LocalBodyRepair
 from mailraft.node.replica import disk_reads
 from mailraft.node.replica.shard import Replica
@@ -195,6 +196,26 @@ class BackupService(backup_service_pb2_grpc.BackupServiceServicer):
             batches = _iter_contents(view, request.account_id)
             async for batch in disk_reads.iterate(self._store.readers, batches):
                 yield pb.ReadContentsResponse(messages=batch)
+                await throttle.pace(STEP_BYTES)
+            # A split may have pruned the rows during the call.
+            self._check_owned(request.group, request.account_id)
+        except errors.MailraftError as error:
+            await errors.abort(context, error)
+        except EngineError as error:
+            await context.abort(grpc.StatusCode.DATA_LOSS, str(error))
+
+    async def ReadHistory(  # noqa: N802  # the name of the RPC
+        self, request: pb.ReadHistoryRequest, context: Context
+    ) -> AsyncIterator[pb.ReadHistoryResponse]:
+        try:
+            validate.check_account_id(request.account_id)
+            await self._catch_up(request.group)
+            self._check_owned(request.group, request.account_id)
+            throttle = Throttle(self._budget)
+            view = self._store.view(request.group).pin(bulk=True)
+            parts = iter_history(view, request.account_id, request.after_modseq)
+            async for part in disk_reads.iterate(self._store.readers, parts):
+                yield pb.ReadHistoryResponse(history=part)
                 await throttle.pace(STEP_BYTES)
             # A split may have pruned the rows during the call.
             self._check_owned(request.group, request.account_id)

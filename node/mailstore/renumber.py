@@ -58,7 +58,7 @@ def _renumber_rows(view: View, floor: int) -> Iterator[tuple[bytes, bytes]]:
         start = keys.prefix_end(prefix)
         if key == keys.account_record(prefix):
             account = record_pb2.AccountRecord.FromString(stored)
-            modseq = _raise_wide_counter(account.modseq, floor)
+            modseq = raise_wide_counter(account.modseq, floor)
             yield key, _renumber_account(stored, floor, modseq)
             end = keys.mailbox_name(prefix, 0)
             for mailbox, value in rows:
@@ -70,7 +70,7 @@ def _renumber_rows(view: View, floor: int) -> Iterator[tuple[bytes, bytes]]:
             yield keys.tombstone(prefix), _renumber_tombstone(tombstone, floor)
 
 
-def _raise_wide_counter(number: int, floor: int) -> int:
+def raise_wide_counter(number: int, floor: int) -> int:
     """Return a MODSEQ or a message number above all that the lost log entries can have assigned.
 
     The counter may be above the floor already: message numbers start at the clock, and so does the
@@ -82,7 +82,7 @@ def _raise_wide_counter(number: int, floor: int) -> int:
 def _renumber_account(stored: bytes, floor: int, modseq: int) -> bytes:
     record = record_pb2.AccountRecord.FromString(stored)
     record.modseq = record.trimmed_modseq = modseq
-    record.next_message = _raise_wide_counter(record.next_message, floor)
+    record.next_message = raise_wide_counter(record.next_message, floor)
     record.next_mailbox = raise_counter(record.next_mailbox, MAILBOXES_LOST_MAX)
     record.last_uid_validity = raise_counter(record.last_uid_validity, UID_VALIDITIES_LOST_MAX)
     # Earlier changes can no longer be requested. Their records are removed by the next scheduled
@@ -100,7 +100,7 @@ def _renumber_mailbox(stored: bytes, modseq: int) -> bytes:
 
 def _renumber_tombstone(stored: bytes, floor: int) -> bytes:
     record = record_pb2.AccountTombstone.FromString(stored)
-    record.next_message = _raise_wide_counter(record.next_message, floor)
+    record.next_message = raise_wide_counter(record.next_message, floor)
     record.last_uid_validity = raise_counter(record.last_uid_validity, UID_VALIDITIES_LOST_MAX)
     if record.next_mailbox:  # A lower feature level must not store this field.
         record.next_mailbox = raise_counter(record.next_mailbox, MAILBOXES_LOST_MAX)

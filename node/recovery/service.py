@@ -117,7 +117,10 @@ class RecoveryService(recovery_service_pb2_grpc.RecoveryServiceServicer):
     ) -> AsyncIterator[recovery_service_pb2.ListCopiedMailResponse]:
         await self._require_same_cluster(request.cluster_id, context)
         try:
-            async with aclosing(self._copies.list_mail(request.copy, request.group)) as responses:
+            responses = self._copies.list_mail(
+                request.copy, request.group, with_settings=request.with_settings
+            )
+            async with aclosing(responses):
                 async for response in responses:
                     yield response
         except (UnreadableCopyError, OSError) as error:

@@ -1,8 +1,9 @@
-"""Lists the mail in a kept copy, so that an operator can compare it with the cluster."""
+"""Lists the contents of a kept copy, so that an operator can compare them with the cluster."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
+from itertools import islice
 from typing import Final
 
 from mailraft.internal.v1 import record_pb2
@@ -12,27 +13,41 @@ from mailraft.node.engine import keys
 from mailraft.node.mailstore.divergence_points import ACCOUNTS_PER_READ_MAX, iter_accounts
 from mailraft.node.mailstore.queries.documents import scan_names
 from mailraft.node.mailstore.splits import ownership
+from mailraft.node.repair import account_history, copied_settings
 from mailraft.wire import documents, reserved_attributes
 
 MESSAGES_PER_RESPONSE_MAX: Final = 2_000
+SETTINGS_PART_BYTES: Final = 256 * 1024
+# One of these changes is usually old enough to have survived.
+CHANGE_TIMES_MAX: Final = 200
 _MAILBOXES_END: Final = 2**32 - 1
 
 
-def list_mail(view: View) -> Iterator[pb.ListCopiedMailResponse]:
-    """Yield the accounts that a shard owns, with their messages, in responses of bounded size."""
+def list_mail(view: View, *, with_settings: bool = False) -> Iterator[pb.ListCopiedMailResponse]:
+    """Yield the accounts that a shard owns, with their messages, in responses of bounded size.
+
+    `with_settings` adds what the accounts store besides mail, and finally the names of the shard.
+    """
     response = pb.ListCopiedMailResponse()
     count = 0
-    for account in _iter_accounts(view):
+    size_bytes = 0
+    for account in _iter_accounts(view, with_settings=with_settings):
         response.accounts.append(account)
         count += len(account.messages)
-        if count >= MESSAGES_PER_RESPONSE_MAX or len(response.accounts) == ACCOUNTS_PER_READ_MAX:
+        size_bytes += sum(map(len, account.settings_parts))
+        is_full = count >= MESSAGES_PER_RESPONSE_MAX or size_bytes >= SETTINGS_PART_BYTES
+        if is_full or len(response.accounts) == ACCOUNTS_PER_READ_MAX:
             yield response
             response = pb.ListCopiedMailResponse()
             count = 0
+            size_bytes = 0
     yield response
+    if with_settings:
+        for names in copied_settings.iter_names(view):
+            yield pb.ListCopiedMailResponse(names=names)
 
 
-def _iter_accounts(view: View) -> Iterator[pb.CopiedAccount]:
+def _iter_accounts(view: View, *, with_settings: bool) -> Iterator[pb.CopiedAccount]:
     """Yield each account, and a large one in several parts."""
     slots = ownership.read_slots(view)
     for prefix, record in iter_accounts(view):
@@ -46,6 +61,16 @@ def _iter_accounts(view: View) -> Iterator[pb.CopiedAccount]:
             creation=attributes.get(reserved_attributes.CREATION, ""),
             queued_modseqs=_list_queued_modseqs(view, name),
         )
+        settings = b""
+        if with_settings:
+            times = account_history.scan_times(view, name, record.modseq)
+            part.change_times_ms.update(dict(islice(times, CHANGE_TIMES_MAX)))
+            settings = copied_settings.read_settings(view, name).SerializeToString()
+        for start in range(0, len(settings), SETTINGS_PART_BYTES):
+            if part.settings_parts:
+                yield part
+                part = pb.CopiedAccount(account_id=name)
+            part.settings_parts.append(settings[start : start + SETTINGS_PART_BYTES])
         for message in _iter_messages(view, prefix):
             part.messages.add(
                 message=message.message,

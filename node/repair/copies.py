@@ -106,10 +106,11 @@ class KeptCopies:
                 yield frame
 
     async def list_mail(
-        self, name: str, group: GroupId
+        self, name: str, group: GroupId, *, with_settings: bool = False
     ) -> AsyncGenerator[pb.ListCopiedMailResponse, None]:
         """Yield the accounts and the messages of a group's copy. Raises UnreadableCopyError."""
-        frames = _read(self._find_database(name), str(group), copy_reader.MAIL_ARGUMENT)
+        options = [copy_reader.SETTINGS_ARGUMENT] if with_settings else []
+        frames = _read(self._find_database(name), str(group), copy_reader.MAIL_ARGUMENT, *options)
         async with aclosing(frames):
             async for kind, data in frames:
                 if kind == copy_reader.MAIL:

@@ -37,6 +37,7 @@ HEAD: Final = struct.Struct("<BI")  # The kind of the frame, and the length of i
 # the number of lost bodies, an error message, ReadBodiesResponse and ListCopiedMailResponse.
 SURVEYED, APPLIED, PACK, END, ENTRY, DONE, FAILED, FOUND, MAIL = range(9)
 MAIL_ARGUMENT: Final = "mail"
+SETTINGS_ARGUMENT: Final = "settings"
 BODIES_ARGUMENT: Final = "bodies"
 FOUND_BYTES_MAX: Final = 2 * 1024 * 1024
 # A large store that does not open is searched only in part. It is kept if a body stays missing.
@@ -98,14 +99,16 @@ def send(store: KeptStore, group: GroupId, last_index: int, write: FrameWriter) 
     write(DONE, b"%d" % source.lost)
 
 
-def list_mail(store: KeptStore, group: GroupId, write: FrameWriter) -> None:
+def list_mail(
+    store: KeptStore, group: GroupId, write: FrameWriter, *, with_settings: bool = False
+) -> None:
     """Write the accounts and the messages that a replica has after all entries of its log."""
     # A node must start on a Python without SQLite, which these modules need.
     from mailraft.node.repair import copied_mail  # noqa: PLC0415
     from mailraft.node.repair.replayed_replica import ReplayedReplica  # noqa: PLC0415
 
     with closing(ReplayedReplica(store, group)) as replica:
-        for response in copied_mail.list_mail(replica):
+        for response in copied_mail.list_mail(replica, with_settings=with_settings):
             write(MAIL, response.SerializeToString())
         if replica.damage:
             write(FAILED, replica.damage.encode())
@@ -162,7 +165,8 @@ def run(database: Path, arguments: Sequence[str], write: FrameWriter) -> None:
             return
         with closing(KeptStore(database)) as store:
             if MAIL_ARGUMENT in arguments:
-                list_mail(store, int(arguments[0]), write)
+                with_settings = SETTINGS_ARGUMENT in arguments
+                list_mail(store, int(arguments[0]), write, with_settings=with_settings)
             elif arguments:
                 group, last_index = map(int, arguments)
                 send(store, group, last_index, write)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 
@@ -84,15 +84,17 @@ class AccountRestore:
         journal: AppendJournal | None = None,
         creation: str = "",
         may_merge: Callable[[str, str], bool] | None = None,
+        document_etags: Mapping[str, str] | None = None,
     ) -> tuple[AccountRestoreResult, account_pb2.Account | None]:
         """Restore a source into the account `live`, or else create the account `name` for it.
 
         Returns the result and the account, which a dry run may lack. A new account gets `creation`
-        as its attribute CREATION. CopyPolicy describes `may_merge`.
+        as its attribute CREATION. CopyPolicy describes `may_merge` and `document_etags`.
         """
         client = self.target.client
         snapshot = source.snapshot
-        policy = replace(self._choose_policy(snapshot, name, live), may_merge=may_merge)
+        policy = self._choose_policy(snapshot, name, live)
+        policy = replace(policy, may_merge=may_merge, document_etags=document_etags)
         if live is None:
             await check_not_alias(client, snapshot.account_id, name)
         if self.dry_run:

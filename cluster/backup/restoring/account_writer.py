@@ -37,6 +37,7 @@ class AccountRestoreResult(CopyResult):
 
     preview: list[MailboxPreview] = field(default_factory=list)  # Only a dry run fills this in.
     repaired: int = 0  # Existing messages whose lost bodies were stored again.
+    not_repeated: int = 0  # Changes that a forced recovery has lost, and that `notes` only names.
 
 
 @dataclass(frozen=True, slots=True)

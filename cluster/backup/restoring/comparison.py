@@ -28,6 +28,7 @@ from mailraft.cluster.backup.restoring.renamed import find_new_name
 from mailraft.internal.v1.backup_service_pb2 import MessageContent
 from mailraft.internal.v1.record_pb2 import DivergencePointRecord
 from mailraft.v1.account_pb2 import Account
+from mailraft.v1.mailbox_pb2 import Mailbox
 from mailraft.wire import errors, feature_levels, reserved_attributes
 
 _CREATION_PREFIX: Final = "restore-"
@@ -97,6 +98,24 @@ class OldAccount:
         key = self.derive_key("message", message.message, message.sha256.hex())
         return LedgerEntry(key, message.modseq)
 
+    def build_mailbox_entry(self, mailbox: Mailbox) -> LedgerEntry:
+        """Return the entry in a ledger for a mailbox."""
+        return LedgerEntry(self.derive_key("mailbox", mailbox.id, mailbox.uid_validity))
+
+    def build_document_entry(self, name: str, modseq: int) -> LedgerEntry:
+        """Return the entry in a ledger for the version of a document at a MODSEQ."""
+        return LedgerEntry(self.derive_key("document", name), modseq)
+
+    def is_deleted_since(self, error: errors.AccountNotFoundError, known_ms: int) -> bool:
+        """Return whether the cluster lacks this account because of a deletion or a rename.
+
+        `known_ms` is when the source says that the previous account of this name was deleted.
+        """
+        # Without a later deletion, the recovery has lost the creation of the account.
+        # After a wrong date, a later deletion can have an earlier time, so any unknown one counts.
+        deleted_ms = int(error.metadata.get("deleted_time_ms", "0"))
+        return deleted_ms >= self.created_ms or deleted_ms not in (0, known_ms)
+
 
 def select_point(
     points: Sequence[DivergencePointRecord], history: int, created_ms: int
@@ -121,6 +140,10 @@ class LostMailComparison:
     deleted: int = 0  # The number of messages that have been expunged since.
     # A message of the live account for each hash of a body.
     live_numbers: dict[bytes, int] = field(default_factory=dict)
+    # The numbers of the live account's messages that stand for no message of the old one.
+    unmatched: set[int] = field(default_factory=set)
+    # The IDs of the lost mailboxes whose creation a client has retried after the recovery.
+    repeated_mailboxes: set[str] = field(default_factory=set)
 
 
 async def find_account(client: AsyncClient, account_id: str) -> Account | None:
@@ -201,6 +224,7 @@ class _MessageComparer:
                 comparison.lost[message.message] = all_versions
         # Identical messages are counted, and those that need no restore take their copies first.
         rest = self._assign_by_date([*settled, *unsettled])
+        comparison.unmatched = {e.message for e in self._unassigned.values() if not e.expunged}
         unsettled_numbers = {each.message for each in unsettled}
         by_hash = Counter(each.sha256 for each in self._unassigned.values())
         for message in rest:

@@ -2,6 +2,7 @@
 
 An MTA that got no reply from the old site repeats the delivery at the new one, before or after the
 restore. The bytes do not always reveal that, because the trace fields depend on the recipients.
+The same holds for a client that creates a mailbox, whose path may have changed since.
 """
 
 from __future__ import annotations
@@ -18,36 +19,43 @@ from mailraft.node.engine import keys
 from mailraft.wire import errors
 
 _REQUEST_ID_BYTES: Final = 16
+_MESSAGE: Final = record_pb2.OBJECT_KIND_MESSAGE
+_MAILBOX: Final = record_pb2.OBJECT_KIND_MAILBOX
 # Gateways begin every message with this field.
 GATEWAY_PREFIX: Final = b"Return-Path: <"
 
 
 class DeliveryIndex:
-    """The request IDs that have stored messages in a shard, in a temporary SQLite database."""
+    """The request IDs that have created messages and mailboxes, in a temporary SQLite database."""
 
     def __init__(self) -> None:
         self._database = sqlite3.connect("")
         self._database.execute(
-            "CREATE TABLE requests (account TEXT, message INT, request BLOB, "
-            "PRIMARY KEY (account, message)) WITHOUT ROWID"
+            "CREATE TABLE requests (account TEXT, kind INT, number INT, request BLOB, "
+            "PRIMARY KEY (account, kind, number)) WITHOUT ROWID"
         )
 
     def close(self) -> None:
         self._database.close()
 
     def load(self, view: View, modseqs: Mapping[str, int]) -> None:
-        """Add the messages of some accounts that were stored after a MODSEQ. Raises EngineError."""
+        """Add the objects of some accounts that were stored after a MODSEQ. Raises EngineError."""
         rows = _scan_requests(view, modseqs)
-        self._database.executemany("INSERT OR REPLACE INTO requests VALUES (?, ?, ?)", rows)
+        self._database.executemany("INSERT OR REPLACE INTO requests VALUES (?, ?, ?, ?)", rows)
 
     def find_request_id(self, account_id: str, message: int) -> bytes:
         """Return the ID of the request that has stored a message, or b"" if it is unknown."""
-        query = "SELECT request FROM requests WHERE account = ? AND message = ?"
-        row = self._database.execute(query, (account_id, message)).fetchone()
+        query = "SELECT request FROM requests WHERE account = ? AND kind = ? AND number = ?"
+        row = self._database.execute(query, (account_id, _MESSAGE, message)).fetchone()
         return b"" if row is None else bytes(row[0])
 
+    def list_mailbox_requests(self, account_id: str) -> list[tuple[int, bytes]]:
+        """Return the number of each mailbox with the ID of the request that has created it."""
+        query = "SELECT number, request FROM requests WHERE account = ? AND kind = ?"
+        return self._database.execute(query, (account_id, _MAILBOX)).fetchall()
 
-def _scan_requests(view: View, modseqs: Mapping[str, int]) -> Iterator[tuple[str, int, bytes]]:
+
+def _scan_requests(view: View, modseqs: Mapping[str, int]) -> Iterator[tuple[str, int, int, bytes]]:
     start = keys.request_bucket(0)
     name_offset = len(start) + _REQUEST_ID_BYTES
     for key, value in view.scan(start, keys.SHARD_CLOCK):
@@ -56,10 +64,14 @@ def _scan_requests(view: View, modseqs: Mapping[str, int]) -> Iterator[tuple[str
             continue
         record = record_pb2.RequestRecord.FromString(value)
         delivered = command_pb2.RecipientReply.FromString(record.recipient_reply).message
-        appended = command_pb2.Reply.FromString(record.reply).append.messages
-        for each in (delivered, *appended):
+        reply = command_pb2.Reply.FromString(record.reply)
+        request_id = key[len(start) : name_offset]
+        for each in (delivered, *reply.append.messages):
             if each.modseq > modseqs[account_id]:
-                yield account_id, each.message, key[len(start) : name_offset]
+                yield account_id, _MESSAGE, each.message, request_id
+        # The reply to an update has the mailbox too, but at a later MODSEQ.
+        if reply.state.modseq == reply.mailbox.created_modseq > modseqs[account_id]:
+            yield account_id, _MAILBOX, reply.mailbox.mailbox, request_id
 
 
 async def is_repeated(client: AsyncClient, account_id: str, request_id: bytes) -> bool:

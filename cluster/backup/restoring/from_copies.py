@@ -32,10 +32,13 @@ from mailraft.cluster.backup.restoring.copy_directory import (
 from mailraft.cluster.backup.restoring.deliveries import DeliveryIndex
 from mailraft.cluster.backup.restoring.lost_account import (
     ACCOUNT_ERRORS,
+    CONCURRENT_ACCOUNTS,
     LostAccountRestore,
+    compare_renamed,
     find_changed,
     find_successor,
 )
+from mailraft.cluster.backup.restoring.lost_names import NameComparison, SurvivalBounds
 from mailraft.cluster.backup.restoring.old_grantees import OldGrantees
 from mailraft.cluster.backup.restoring.recovery import (
     RecoveryRestoreResult,
@@ -44,6 +47,7 @@ from mailraft.cluster.backup.restoring.recovery import (
 from mailraft.cluster.backup.restoring.restore import count_recoveries
 from mailraft.cluster.backup.shard_map import count_recoveries_of
 from mailraft.cluster.backup.time_format import format_time
+from mailraft.common.concurrency import run_concurrently
 from mailraft.node.cold.access import OpenBucket
 from mailraft.node.mailstore.queries.documents import scan_names
 from mailraft.v1.cluster_pb2 import ClusterMap
@@ -126,6 +130,7 @@ class _CopyRestore:
         self._account_ids = account_ids
         self._into = into
         self._grantees = grantees
+        self._names = NameComparison(self._target.client, self._target.nodes)
         self._unseen = set(account_ids or ())
         self._slots: set[int] = set()  # The replicas that were read have owned these slots.
         self.result = RecoveryRestoreResult()
@@ -163,10 +168,25 @@ class _CopyRestore:
                     self.result.notes.append(f"shard {group} must be restored from another node")
 
     async def _restore_shard(self, shard: CopiedShard) -> None:
-        changed = await find_changed(self._target.nodes, shard, self._iter_names(shard))
+        bounds = SurvivalBounds()
+        changed = await find_changed(self._target.nodes, shard, self._iter_names(shard), bounds)
         self._unseen = {each for each in self._unseen if not self._has_account(shard, each)}
-        if not changed:
-            return
+        if changed:
+            await self._restore_accounts(shard, changed)
+        if self._account_ids is None:
+            changes = self._names.compare_shard(shard, shard.assigned, bounds)
+        else:
+            owned = filter(shard.owns, self._iter_names(shard))
+            changes = self._names.compare_accounts(None, shard, owned)
+        await self.result.add_name_changes(shard.group, changes)
+
+    async def _restore_accounts(self, shard: CopiedShard, changed: list[OldAccount]) -> None:
+        async def restore(old: OldAccount) -> None:
+            try:
+                await self._restore_account(shard, old, requests)
+            except (*ACCOUNT_ERRORS, *READ_ERRORS) as error:
+                self.result.failed.append(f"{old.account_id}: {error}")
+
         with closing(DeliveryIndex()) as requests:
             try:
                 requests.load(shard.view, {each.account_id: each.point.modseq for each in changed})
@@ -175,11 +195,7 @@ class _CopyRestore:
                     f"the request IDs of shard {shard.group} cannot be read, so a delivery that "
                     f"was retried may be stored twice: {error}"
                 )
-            for old in changed:
-                try:
-                    await self._restore_account(shard, old, requests)
-                except (*ACCOUNT_ERRORS, *READ_ERRORS) as error:
-                    self.result.failed.append(f"{old.account_id}: {error}")
+            await run_concurrently((partial(restore, e) for e in changed), CONCURRENT_ACCOUNTS)
 
     def _has_account(self, shard: CopiedShard, name: str) -> bool:
         is_old = shard.history < count_recoveries_of(self._target.map, name)
@@ -205,9 +221,10 @@ class _CopyRestore:
                 reason = "the recovery has lost the rename that gave it this name"
             if reason:
                 await self._report_skipped(snapshot, old, reason)
+                self.result.add_changes(await compare_renamed(self._target, snapshot, old))
                 return
         restore = LostAccountRestore(self._restore, snapshot, old, self._grantees, requests)
-        self.result.accounts.append(await restore.write(self._into or old.account_id, live))
+        self.result.add_account(await restore.write(self._into or old.account_id, live))
 
     async def _report_skipped(
         self, snapshot: AccountSnapshot, old: OldAccount, reason: str

@@ -57,6 +57,10 @@ class RestoreLedger:
     def __contains__(self, entry: LedgerEntry) -> bool:
         return entry.modseq <= self._modseqs.get(entry.key, -1)
 
+    def get_modseq(self, key: bytes) -> int:
+        """Return the MODSEQ up to which the versions of an object need no restore, or 0."""
+        return self._modseqs.get(key, 0)
+
     def build_change(self, entries: Sequence[LedgerEntry]) -> PutDocument:
         """Return the change that adds entries. It fails if another restore has added any since."""
         content = b"".join(_ENTRY.pack(*each) for each in entries)

@@ -15,32 +15,51 @@ from mailraft.cluster.backup.format.envelope import DamagedBackupError
 from mailraft.cluster.backup.node_client import BackupNodeClient
 from mailraft.cluster.backup.restoring import deliveries
 from mailraft.cluster.backup.restoring.account import AccountSnapshot, read_account
-from mailraft.cluster.backup.restoring.account_restore import AccountRestore
-from mailraft.cluster.backup.restoring.account_writer import AccountRestoreResult
+from mailraft.cluster.backup.restoring.account_restore import UNFINISHED_ATTRIBUTE, AccountRestore
+from mailraft.cluster.backup.restoring.account_writer import AccountRestoreResult, RestoreTarget
 from mailraft.cluster.backup.restoring.comparison import (
     LostMailComparison,
     OldAccount,
     compare_account,
     find_account,
+    find_renamed_account,
     select_point,
 )
+from mailraft.cluster.backup.restoring.ledger import RestoreLedger
+from mailraft.cluster.backup.restoring.lost_changes import ChangeStatus, LostChange
+from mailraft.cluster.backup.restoring.lost_comparison import (
+    SettingsComparison,
+    build_creation_entry,
+    compare_settings,
+    may_have_lost_changes,
+)
+from mailraft.cluster.backup.restoring.lost_names import SurvivalBounds
 from mailraft.cluster.backup.restoring.lost_source import LostMailSource
 from mailraft.cluster.backup.restoring.old_grantees import OldGrantees
 from mailraft.cluster.backup.restoring.readers import LostRevocationError, ReaderComparison
-from mailraft.cluster.backup.restoring.renamed import NameIsAliasError
+from mailraft.cluster.backup.restoring.renamed import NameIsAliasError, find_new_name
 from mailraft.cluster.backup.restoring.shard_state import ShardState
 from mailraft.cluster.backup.restoring.snapshot_source import BackupSnapshotSource
 from mailraft.common.concurrency import run_concurrently
-from mailraft.internal.v1.record_pb2 import DivergencePointRecord
+from mailraft.internal.v1.record_pb2 import (
+    CHANGE_KIND_DESTROYED,
+    OBJECT_KIND_MESSAGE,
+    DivergencePointRecord,
+)
 from mailraft.node.mailstore.divergence_points import ACCOUNTS_PER_READ_MAX
 from mailraft.node.mailstore.queries import logins, queries
+from mailraft.node.repair.account_history import scan_changes, scan_times
+from mailraft.node.repair.copied_settings import read_settings
 from mailraft.v1.account_pb2 import Account
-from mailraft.wire import errors, feature_levels, reserved_attributes
+from mailraft.wire import errors, feature_levels, reserved_attributes, tokens
+from mailraft.wire.data_kinds import Operation
 
 # An account is compared again this often if another restore writes to it at the same time.
 ATTEMPTS_MAX: Final = 10
 # Each request ID takes a round trip through the log, so this many are handled at once.
 CONCURRENT_CALLS: Final = 16
+# An account takes several round trips through the log, however little it has lost.
+CONCURRENT_ACCOUNTS: Final = 32
 # These errors concern one account, and do not hold up the others.
 ACCOUNT_ERRORS: Final = (
     CopySupersededError,
@@ -70,18 +89,66 @@ def describe_old_account(
 
 
 async def find_changed(
-    nodes: BackupNodeClient, shard: ShardState, account_ids: Iterable[str]
+    nodes: BackupNodeClient, shard: ShardState, account_ids: Iterable[str], bounds: SurvivalBounds
 ) -> list[OldAccount]:
-    """Return some accounts of a shard, except those that are known to have lost nothing."""
+    """Return some accounts of a shard, except those that are known to have lost nothing.
+
+    The last surviving change of each account is added to `bounds`.
+    """
     changed = []
     names = iter(account_ids)
     while batch := list(islice(names, ACCOUNTS_PER_READ_MAX)):
         points = await nodes.fetch_divergence_points(batch)
         for snapshot in filter(None, (read_account(shard, each) for each in batch)):
-            old = describe_old_account(snapshot, points[snapshot.account_id])
-            if snapshot.record.modseq > old.point.modseq:
+            name = snapshot.account_id
+            old = describe_old_account(snapshot, points[name])
+            if old.point.modseq:
+                _, time_ms = next(scan_times(shard.view, name, old.point.modseq), (0, 0))
+                bounds.add(name, time_ms)
+            if _is_changed(snapshot, old):
                 changed.append(old)
     return changed
+
+
+def _is_changed(snapshot: AccountSnapshot, old: OldAccount) -> bool:
+    passwords = logins.list_passwords(snapshot.shard.view, old.account_id)
+    modseqs = (each.modseq for _, each in passwords)
+    return may_have_lost_changes(old, snapshot.record.modseq, modseqs)
+
+
+async def compare_snapshot(
+    target: RestoreTarget,
+    snapshot: AccountSnapshot,
+    old: OldAccount,
+    live: Account | None,
+    ledger: RestoreLedger,
+    operation: Operation | None,
+) -> SettingsComparison:
+    """Compare everything but the mail of a snapshot with the account that continues it."""
+    shard = snapshot.shard
+    saved = read_settings(shard.view, old.account_id, old.point.modseq)
+    return await compare_settings(
+        target.client,
+        target.nodes,
+        old,
+        saved,
+        live,
+        ledger,
+        history=shard.history,
+        operation=operation,
+    )
+
+
+async def compare_renamed(
+    target: RestoreTarget, snapshot: AccountSnapshot, old: OldAccount
+) -> list[LostChange]:
+    """Return the lost changes of an account that is skipped, if it has been renamed since."""
+    live = await find_renamed_account(target.client, old.account_id)
+    if live is None:
+        return []
+    client = target.client.for_incarnation(live.account_id, live.incarnation)
+    ledger = await RestoreLedger.read(client, live.account_id)
+    return (await compare_snapshot(target, snapshot, old, live, ledger, None)).changes
 
 
 async def find_successor(
@@ -94,11 +161,8 @@ async def find_successor(
     try:
         live = await client.get_account(old.account_id, consistency=Consistency.LINEARIZABLE)
     except errors.AccountNotFoundError as error:
-        # Without a later deletion, the recovery has lost the creation of the account.
-        # After a wrong date, a later deletion can have an earlier time, so any unknown one counts.
-        deleted_ms = int(error.metadata.get("deleted_time_ms", "0"))
         known_ms = queries.deletion_time_ms(snapshot.shard.view, old.account_id)
-        is_deleted = deleted_ms >= old.created_ms or deleted_ms not in (0, known_ms)
+        is_deleted = old.is_deleted_since(error, known_ms)
         return None, "it has been deleted or renamed since" if is_deleted else ""
     if old.is_continued_by(live):
         return live, ""
@@ -186,6 +250,10 @@ class LostAccountRestore:
                 )
                 readers.check_account_grants(comparison.missing)
         source = LostMailSource(self.snapshot, self.old, comparison, client, name, current, readers)
+        settings = await self._compare_settings(name, live, comparison.ledger)
+        if settings is not None:
+            source.chosen_documents = settings.documents.etags
+        is_created = live is None or UNFINISHED_ATTRIBUTE in live.attributes
         has_ledger = target.map.feature_level >= feature_levels.DOCUMENTS
         result, live = await self.restore.write_source(
             source,
@@ -194,15 +262,41 @@ class LostAccountRestore:
             journal=source if has_ledger else None,
             creation=self.old.origin,
             may_merge=source.may_merge,
+            document_etags=None if settings is None else settings.documents.etags,
         )
         result.deleted += comparison.deleted
         result.notes += source.notes
-        result.notes += self._list_limits(result, is_same=current is not None)
+        if settings is not None:
+            result.notes += [each.text for each in settings.changes if each.text]
+            result.not_repeated = sum(e.status is ChangeStatus.MANUAL for e in settings.changes)
+        if current is not None:
+            result.notes += self._list_limits(result, comparison)
         if live is not None and has_ledger and not self.restore.dry_run:
             client = target.client.for_incarnation(name, live.incarnation)
-            await comparison.ledger.record(client, name, source.iter_settled())
+            entries = list(source.iter_settled())
+            if settings is not None:
+                entries += await settings.documents.list_written(client, name)
+            if is_created and name == self.old.account_id:
+                entries.append(build_creation_entry(self.old, self.snapshot.record.modseq))
+            await comparison.ledger.record(client, name, entries)
             await self._reserve_request_ids(client, name, comparison, source)
         return result
+
+    async def _compare_settings(
+        self, name: str, live: Account | None, ledger: RestoreLedger
+    ) -> SettingsComparison | None:
+        """Return None if nothing was lost, or if the account does not continue the old one."""
+        if not _is_changed(self.snapshot, self.old):
+            return None
+        target = self.restore.target
+        operation = Operation.RESTORE
+        if name != self.old.account_id:
+            operation = Operation.RESTORE_INTO
+            if await find_new_name(target.client, self.old.account_id) != name:
+                return None
+        elif live is not None and not self.old.is_continued_by(live):
+            return None
+        return await compare_snapshot(target, self.snapshot, self.old, live, ledger, operation)
 
     def _find_request_id(self, name: str, number: int) -> bytes:
         # A request ID belongs to the name under which it was used.
@@ -220,6 +314,12 @@ class LostAccountRestore:
 
         numbers = sorted(comparison.missing)
         await run_concurrently((partial(check, each) for each in numbers), CONCURRENT_CALLS)
+        if self.requests is None or name != self.old.account_id:
+            return
+        # The mailbox of the retry may have been renamed or deleted since.
+        for number, request_id in self.requests.list_mailbox_requests(name):
+            if await deliveries.is_repeated(client, name, request_id):
+                comparison.repeated_mailboxes.add(tokens.format_mailbox_id(number))
 
     async def _reserve_request_ids(
         self, client: AsyncClient, name: str, comparison: LostMailComparison, source: LostMailSource
@@ -242,10 +342,10 @@ class LostAccountRestore:
             return raw.startswith(deliveries.GATEWAY_PREFIX)
         return False
 
-    def _list_limits(self, result: AccountRestoreResult, *, is_same: bool) -> list[str]:
-        """Return notes on what the restore of an account that has survived cannot do."""
-        if not is_same:
-            return []
+    def _list_limits(
+        self, result: AccountRestoreResult, comparison: LostMailComparison
+    ) -> list[str]:
+        """Return notes on what the restore cannot do to the mail of a surviving account."""
         point = self.old.point
         if not point.history:
             note = (
@@ -253,9 +353,12 @@ class LostAccountRestore:
                 "deleted since and can no longer be undeleted may return"
             )
             return [note] if result.appended else []
-        passwords = logins.list_passwords(self.snapshot.shard.view, self.old.account_id)
-        return [
-            f"the password {name!r} was set in the lost changes, and is not restored"
-            for name, record in passwords
-            if record.modseq > point.modseq
-        ]
+        expunged = {
+            change.number
+            for _, change in scan_changes(self.snapshot.shard.view, result.account_id, point.modseq)
+            if (change.object, change.change) == (OBJECT_KIND_MESSAGE, CHANGE_KIND_DESTROYED)
+        }
+        count = len(expunged & comparison.unmatched)
+        return (
+            [f"{count} messages were expunged in the lost changes, and are kept"] if count else []
+        )

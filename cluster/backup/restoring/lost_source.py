@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from dataclasses import replace
 from typing import Final
 
@@ -53,6 +53,8 @@ class LostMailSource(BackupSnapshotSource):
         self._exposed = {} if readers is None else readers.exposed
         self._substituted: dict[str, str] = {}  # The ID of the mailbox for that of each substitute.
         self.notes: list[str] = []
+        # These documents are included even if an earlier restore has decided against them.
+        self.chosen_documents: Collection[str] = ()
         self.damaged: set[int] = set()  # These are the numbers of the messages that were skipped.
         self._select_mailboxes(current)
         self._add_substitutes()
@@ -118,7 +120,7 @@ class LostMailSource(BackupSnapshotSource):
                 yield old.build_entry(message)
         for mailbox in self.mailboxes:
             if mailbox.created_modseq > old.point.modseq and mailbox.id != INBOX_ID:
-                yield self._build_mailbox_entry(mailbox)
+                yield self._old.build_mailbox_entry(mailbox)
         yield from map(self._build_document_entry, self._select_documents())
 
     # ---- AppendJournal
@@ -147,7 +149,8 @@ class LostMailSource(BackupSnapshotSource):
         deleted = set()
         for each in self.mailboxes:
             has_survived = each.created_modseq <= self._old.point.modseq
-            is_settled = has_survived or self._build_mailbox_entry(each) in self._comparison.ledger
+            is_known = self._old.build_mailbox_entry(each) in self._comparison.ledger
+            is_settled = has_survived or is_known or each.id in self._comparison.repeated_mailboxes
             if (each.id, each.uid_validity) in existing or not is_settled:
                 wanted.add(each.id)
             elif has_survived and current is not None and each.id != INBOX_ID:
@@ -193,7 +196,7 @@ class LostMailSource(BackupSnapshotSource):
                 subscribed=True,
                 created_modseq=self._old.point.modseq + 1,
             )
-            is_settled = self._build_mailbox_entry(substitute) in comparison.ledger
+            is_settled = self._old.build_mailbox_entry(substitute) in comparison.ledger
             if mailbox.id in with_missing or (mailbox.id in receiving and not is_settled):
                 self.mailboxes.append(substitute)
                 self.selected[substitute.id] = substitute
@@ -232,7 +235,7 @@ class LostMailSource(BackupSnapshotSource):
                 is_lost = (
                     is_changed and self._build_document_entry(name) not in self._comparison.ledger
                 )
-            if is_lost:
+            if is_lost or name in self.chosen_documents:
                 names.append(name)
         return names
 
@@ -242,11 +245,8 @@ class LostMailSource(BackupSnapshotSource):
         record = self._documents.get(f"{name}/0") or self._documents[name]
         return record.modseq > self._old.point.modseq
 
-    def _build_mailbox_entry(self, mailbox: Mailbox) -> LedgerEntry:
-        return LedgerEntry(self._old.derive_key("mailbox", mailbox.id, mailbox.uid_validity))
-
     def _build_document_entry(self, name: str) -> LedgerEntry:
-        return LedgerEntry(self._old.derive_key("document", name), self._documents[name].modseq)
+        return self._old.build_document_entry(name, self._documents[name].modseq)
 
     async def _fetch_identical(self, record: record_pb2.MessageRecord) -> bytes | None:
         number = self._comparison.live_numbers.get(record.sha256)

@@ -6,6 +6,7 @@ the mail's owner show none of these, so the grantee's own account is read from t
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable
 from contextlib import AbstractContextManager, ExitStack
 from pathlib import Path
@@ -48,6 +49,8 @@ class OldGrantees:
         self._open_shard = open_shard
         self._shards: dict[ShardState, ExitStack] = {}
         self._reasons: dict[names.GranteeKey, str] = {}
+        # The restore of one account must not close a shard that another one is reading.
+        self._lock = asyncio.Lock()
 
     @classmethod
     def from_backup(
@@ -83,6 +86,10 @@ class OldGrantees:
 
         `known` is a shard of the source that is open already.
         """
+        async with self._lock:
+            return await self._explain(grantee, known)
+
+    async def _explain(self, grantee: Grantee, known: ShardState) -> str:
         # The members of a grantee without an account are not stored in the cluster.
         if not grantee.incarnation:
             return ""
@@ -119,7 +126,7 @@ class OldGrantees:
             if removed:
                 return f"the lost changes may have removed {', '.join(removed)} from {identifier}"
         for member in members:
-            if reason := await self.explain_new_readers(member, known):
+            if reason := await self._explain(member, known):
                 return f"{identifier} includes {member.name}, and {reason}"
         return ""
 

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection
+from bisect import insort
+from collections.abc import Awaitable, Callable, Collection, Iterable
 from contextlib import aclosing, closing
 from dataclasses import dataclass, field
 from functools import partial
@@ -22,16 +23,22 @@ from mailraft.cluster.backup.restoring.base_backups import NotArchivedError
 from mailraft.cluster.backup.restoring.deliveries import DeliveryIndex
 from mailraft.cluster.backup.restoring.lost_account import (
     ACCOUNT_ERRORS,
+    CONCURRENT_ACCOUNTS,
     LostAccountRestore,
+    compare_renamed,
     describe_old_account,
     find_changed,
     find_successor,
 )
+from mailraft.cluster.backup.restoring.lost_changes import ChangeStatus, LostChange
+from mailraft.cluster.backup.restoring.lost_names import NameComparison, SurvivalBounds
 from mailraft.cluster.backup.restoring.old_grantees import OldGrantees
 from mailraft.cluster.backup.restoring.replay import RestoredShard, reconstruct_shard
 from mailraft.cluster.backup.restoring.restore import count_recoveries
 from mailraft.cluster.backup.restoring.snapshot_source import list_unreadable
 from mailraft.cluster.errors import ClusterError
+from mailraft.common.concurrency import run_concurrently
+from mailraft.wire import errors
 from mailraft.wire.slots import compute_slot
 
 
@@ -42,6 +49,30 @@ class RecoveryRestoreResult:
     accounts: list[AccountRestoreResult] = field(default_factory=list)
     notes: list[str] = field(default_factory=list)  # These name the accounts that were skipped.
     failed: list[str] = field(default_factory=list)  # Accounts and shards, with the reasons.
+    # The lost changes that the notes leave to the operator, including those in `accounts`.
+    not_repeated: int = 0
+
+    def add_account(self, account: AccountRestoreResult) -> None:
+        """Add the result of one account, in the order of the names."""
+        insort(self.accounts, account, key=lambda each: each.account_id)
+        self.not_repeated += account.not_repeated
+
+    def add_changes(self, changes: Iterable[LostChange]) -> None:
+        """Name some lost changes that belong to no restored account."""
+        for each in changes:
+            if each.text:
+                self.notes.append(f"{each.name}: {each.text}")
+            self.not_repeated += each.status is ChangeStatus.MANUAL
+
+    async def add_name_changes(self, group: int, changes: Awaitable[list[LostChange]]) -> None:
+        """Name the lost changes of a shard's names, or say why they could not be compared."""
+        try:
+            self.add_changes(await changes)
+        # The aliases are listed in all shards, one of which must not hold up the mail of others.
+        except errors.MailraftError as error:
+            self.failed.append(
+                f"shard {group}: its aliases and deleted accounts cannot be compared: {error}"
+            )
 
 
 async def restore_lost_mail(
@@ -78,6 +109,7 @@ async def restore_lost_mail(
         if not any(compute_slot(name) in each for each in slots.values()):
             result.notes.append(f"{name} was skipped, because its shard had no forced recovery")
     grantees = OldGrantees.from_backup(target, store, cluster_id, scratch_directory)
+    comparison = NameComparison(target.client, target.nodes)
     for group, remaining in slots.items():
         if account_ids is not None:
             remaining.intersection_update(map(compute_slot, account_ids))
@@ -98,7 +130,12 @@ async def restore_lost_mail(
             try:
                 async with enter_store(store, reconstruction) as shard, aclosing(grantees):
                     names = await call_store(store, select, shard)
-                    await _restore_shard(restore, shard, names, grantees, result)
+                    bounds = await _restore_shard(restore, shard, names, grantees, result)
+                    if account_ids is None:
+                        changes = comparison.compare_shard(shard, remaining, bounds)
+                    else:
+                        changes = comparison.compare_accounts(store, shard, names)
+                    await result.add_name_changes(group, changes)
                     remaining.difference_update(shard.collect_slots())
                     result.notes += [each for each in shard.notes if each not in result.notes]
             except (DamagedBackupError, NotStoredError, NotArchivedError) as error:
@@ -138,14 +175,19 @@ async def _restore_shard(
     names: list[str],
     grantees: OldGrantees,
     result: RecoveryRestoreResult,
-) -> None:
+) -> SurvivalBounds:
+    bounds = SurvivalBounds()
     with closing(DeliveryIndex()) as requests:
         # For a few accounts, it is not worth downloading the request IDs of the whole shard.
         if shard.partial is None:
-            changed = await find_changed(restore.target.nodes, shard, names)
+            changed = await find_changed(restore.target.nodes, shard, names, bounds)
             requests.load(shard.view, {each.account_id: each.point.modseq for each in changed})
-        for name in names:
-            await _restore_one(restore, shard, name, grantees, requests, result)
+        calls = (
+            partial(_restore_one, restore, shard, each, grantees, requests, result)
+            for each in names
+        )
+        await run_concurrently(calls, CONCURRENT_ACCOUNTS)
+    return bounds
 
 
 async def _restore_one(
@@ -156,20 +198,22 @@ async def _restore_one(
     requests: DeliveryIndex,
     result: RecoveryRestoreResult,
 ) -> None:
-    snapshot = await call_store(restore.store, read_account, shard, name)
+    # The check for unreadable messages has loaded the rows of the account.
+    snapshot = read_account(shard, name)
     if snapshot is None:
         result.failed.append(f"{name}: the account did not exist before the recovery")
         return
     points = await restore.target.nodes.fetch_divergence_points([name])
     old = describe_old_account(snapshot, points[name])
     live, reason = await find_successor(restore.target.client, snapshot, old)
-    if reason:
-        result.notes.append(
-            f"{name} was skipped, because {reason}; to restore it anyway, name it alone"
-        )
-        return
     account_restore = LostAccountRestore(restore, snapshot, old, grantees, requests)
     try:
-        result.accounts.append(await account_restore.write(name, live))
+        if reason:
+            result.notes.append(
+                f"{name} was skipped, because {reason}; to restore it anyway, name it alone"
+            )
+            result.add_changes(await compare_renamed(restore.target, snapshot, old))
+        else:
+            result.add_account(await account_restore.write(name, live))
     except ACCOUNT_ERRORS as error:
         result.failed.append(f"{name}: {error}")

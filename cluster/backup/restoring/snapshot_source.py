@@ -55,7 +55,7 @@ class BackupSnapshotSource:
 
     @property
     def identity(self) -> str:
-        return f"{self.snapshot.account_id}\n{self.snapshot.record.created_ms}"
+        return format_identity(self.snapshot.account_id, self.snapshot.record.created_ms)
 
     async def scan(self, index: CopyIndex, *, everything: bool) -> SourceScan | None:
         if not everything:
@@ -141,6 +141,11 @@ class BackupSnapshotSource:
     @cached_property
     def _documents(self) -> dict[str, record_pb2.DocumentRecord]:
         return dict(scan_documents(self.snapshot.shard.view, self.snapshot.account_id, now_ms()))
+
+
+def format_identity(account_id: str, created_ms: int) -> str:
+    """Return the identity of an incarnation of an account as the source of a copy."""
+    return f"{account_id}\n{created_ms}"
 
 
 def list_unreadable(

@@ -174,6 +174,10 @@ async def restore_account(
     If the store cannot supply the requested state, nothing is changed. Lost bodies of existing
     messages are repaired.
 
+    With --before-recovery, lost mail, flags, folders, documents and accounts are restored, unless
+    they have been changed or deleted since. All other lost changes are named, so that you can
+    repeat them: deletions, settings, passwords, rights and, with --all, aliases.
+
     With --from-copy, the mail that a forced recovery has lost comes from the disk of an old node,
     which is only read. The command can be repeated, also with other copies and with a backup. It
     names whatever it cannot restore, and then exits with status 1.
@@ -195,6 +199,8 @@ async def restore_account(
         raise typer.BadParameter("--mailbox and --requeue cannot be combined")
     check_temporary_files(scratch)
     _check_source(store, from_copy, node_config, allows_copy=before_recovery and mailbox is None)
+    if before_recovery and not (all_accounts or into or mailbox is not None):
+        session.warn("lost changes of aliases and of other accounts are named only with --all")
     if from_copy is not None:
         bucket = None if node_config is None else _open_bucket(node_config)
         if into:
@@ -431,7 +437,10 @@ def _format_account(result: AccountRestoreResult) -> str:
         f" mailboxes={result.mailboxes}"
     )
     line += _format_counts(
-        repaired=result.repaired, documents=result.documents, requeued=result.requeued
+        repaired=result.repaired,
+        documents=result.documents,
+        requeued=result.requeued,
+        not_repeated=result.not_repeated,
     )
     if result.left:
         line += (
@@ -446,11 +455,17 @@ def _report_accounts(
     """Print the totals of a restore of several accounts, and a line for each that has changed."""
     appended = sum(each.appended for each in result.accounts)
     line = f"restored accounts={len(result.accounts)} appended={appended}"
+    line += _format_counts(
+        documents=sum(each.documents for each in result.accounts),
+        requeued=sum(each.requeued for each in result.accounts),
+        not_repeated=result.not_repeated,
+    )
     session.print_result(line, asdict(result), dry=dry_run)
     lines = []
     problems = list(result.failed)
     for each in result.accounts:
-        if each.appended or each.changed or each.mailboxes or each.documents or each.repaired:
+        has_mail = each.appended or each.changed or each.repaired or each.requeued
+        if has_mail or each.mailboxes or each.documents:
             lines.append(_format_account(each))
             lines += _format_preview([mailbox for mailbox in each.preview if mailbox.messages])
         lines += [f"{each.account_id}: {note}" for note in each.notes]

@@ -132,10 +132,10 @@ async def drop_copies(session: CommandSession, dry_run: DryRunOption = False) ->
 
     `recover` deletes nothing: the copies that it did not use stay in the nodes' data directories.
     They may hold the only copy of lost messages. The command compares each copy with the cluster,
-    and warns if it has messages that the cluster lacks or cannot be checked. Restore them first,
-    with `mailraft restore account --from-copy`, whose dry run also finds lost Sieve scripts and
-    flags. Nodes also fetch missing bodies from the copies, so the command is rejected while a node
-    does not respond, a replica is being repaired, or a shard lacks a quorum.
+    and warns if it cannot be checked, or has messages or other changes that the cluster lacks.
+    First run `mailraft restore account --from-copy`, which restores or names each of them, and also
+    finds lost flags. Nodes also fetch missing bodies from the copies, so the command is rejected
+    while a node does not respond, a replica is being repaired, or a shard lacks a quorum.
 
     Example: mailraft unsafe drop-copies --dry-run
     """
@@ -190,11 +190,14 @@ async def _check_copies(session: CommandSession, plan: RecoveryPlan) -> list[dic
             )
             if found.state != "none":
                 # Released scripts drop copies unconditionally, so this is no reason to refuse.
-                session.warn(f"dropping {location} can lose mail; first run on its host: {restore}")
+                lost = "mail" if found.missing or found.unchecked else "the record of those changes"
+                session.warn(
+                    f"dropping {location} can lose {lost}; first run on its host: {restore}"
+                )
             elif session.output is Output.TABLE:
                 print_text(
-                    "  Sieve scripts, flags and folders were not compared; to check them, run on "
-                    f"its host: {restore} --dry-run"
+                    "  flags, moves and deletions of messages were not compared; to check them, "
+                    f"run on its host: {restore} --dry-run"
                 )
             if found.missing:
                 session.warn(

@@ -16,6 +16,7 @@ from tests.sim.disasters import (
 )
 from tests.sim.disasters.account_model import get_user
 from tests.sim.disasters.history import USERS, DisasterHistory, StepFunction, format_node_names
+from tests.sim.disasters.lost_changes import DivergedStates
 from tests.sim.disasters.nodes import GROUP, SimulatedNode
 from tests.sim.disasters.timeline import Accounts
 from tests.sim.disasters.violations import GuaranteeViolation, ViolationKind
@@ -42,6 +43,7 @@ async def fail_over_and_restore(history: DisasterHistory, rng: Random) -> bool:
     cluster.lose(others, keeps_disks=True)
     history.log(f"{format_node_names(others)} are down, and keep their disks")
     await recovery_steps.recover(history)
+    states = DivergedStates(old_accounts, history.accounts)
     returns = rng.random() < 0.6
     directory = await _let_return(history, source) if returns else source.directory
     await rename_steps.resume_renames(history)
@@ -49,7 +51,7 @@ async def fail_over_and_restore(history: DisasterHistory, rng: Random) -> bool:
     for _ in range(rng.choice((1, 2))):
         if returns:
             await _check_report(history, source, old_accounts)
-        await _restore(history, directory, old_accounts, rng)
+        await _restore(history, directory, states, rng)
         await client_steps.expunge(history, rng)
     await recovery_steps.replace_lost_nodes(history, rng)
     return True
@@ -98,8 +100,11 @@ async def _check_report(history: DisasterHistory, node: SimulatedNode, old: Acco
         raise GuaranteeViolation(ViolationKind.WRONG_REPORT, description)
 
 
-async def _restore(history: DisasterHistory, directory: Path, old: Accounts, rng: Random) -> None:
-    """Run `mailraft restore --from-copy`, which must restore or name all lost mail."""
+async def _restore(
+    history: DisasterHistory, directory: Path, states: DivergedStates, rng: Random
+) -> None:
+    """Run `mailraft restore --from-copy`, which must restore or name all that was lost."""
+    old = states.old
     history.log("restore from the copy")
     before = history.accounts
     lost = _list_lost(history, old)
@@ -113,6 +118,7 @@ async def _restore(history: DisasterHistory, directory: Path, old: Accounts, rng
             await history.run_until_killed(restore(), rng.randrange(1, 20))
         result = await restore()
     history.counts.details["restores from a kept copy"] += 1
+    states.check_restore(before, history.accounts, history.list_user_accounts(), result)
     for name, numbers in lost.items():
         is_named = any(each.startswith(f"{name}: ") for each in result.failed)
         if name in history.list_user_accounts():

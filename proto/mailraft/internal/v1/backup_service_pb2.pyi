@@ -428,6 +428,110 @@ class AccountDivergencePoints(_message.Message):
 Global___AccountDivergencePoints: _TypeAlias = AccountDivergencePoints  # noqa: Y015
 
 @_typing.final
+class ReadHistoryRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    GROUP_FIELD_NUMBER: _builtins.int
+    ACCOUNT_ID_FIELD_NUMBER: _builtins.int
+    AFTER_MODSEQ_FIELD_NUMBER: _builtins.int
+    group: _builtins.int
+    account_id: _builtins.str
+    after_modseq: _builtins.int
+    def __init__(
+        self,
+        *,
+        group: _builtins.int = ...,
+        account_id: _builtins.str = ...,
+        after_modseq: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["account_id", b"account_id", "after_modseq", b"after_modseq", "group", b"group"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ReadHistoryRequest: _TypeAlias = ReadHistoryRequest  # noqa: Y015
+
+@_typing.final
+class ReadHistoryResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    HISTORY_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def history(self) -> Global___AccountHistory: ...
+    def __init__(
+        self,
+        *,
+        history: Global___AccountHistory | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["history", b"history"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["history", b"history"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ReadHistoryResponse: _TypeAlias = ReadHistoryResponse  # noqa: Y015
+
+@_typing.final
+class AccountHistory(_message.Message):
+    """What a period of an account's change log says about things that leave no row."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ACCOUNT_MODSEQ_FIELD_NUMBER: _builtins.int
+    DOCUMENTS_FIELD_NUMBER: _builtins.int
+    TRIMMED_MODSEQ_FIELD_NUMBER: _builtins.int
+    account_modseq: _builtins.int
+    """The MODSEQ of the last change of the account's settings or grants, or of the last revocation of
+    a password. It is 0 if there was none.
+    """
+    trimmed_modseq: _builtins.int
+    """The changes up to this MODSEQ may be missing."""
+    @_builtins.property
+    def documents(self) -> _containers.RepeatedCompositeFieldContainer[Global___DocumentEvent]:
+        """The creations and deletions of documents, in their order."""
+
+    def __init__(
+        self,
+        *,
+        account_modseq: _builtins.int = ...,
+        documents: _abc.Iterable[Global___DocumentEvent] | None = ...,
+        trimmed_modseq: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["account_modseq", b"account_modseq", "documents", b"documents", "trimmed_modseq", b"trimmed_modseq"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___AccountHistory: _TypeAlias = AccountHistory  # noqa: Y015
+
+@_typing.final
+class DocumentEvent(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    MODSEQ_FIELD_NUMBER: _builtins.int
+    IS_DELETION_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    modseq: _builtins.int
+    is_deletion: _builtins.bool
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+        modseq: _builtins.int = ...,
+        is_deletion: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["is_deletion", b"is_deletion", "modseq", b"modseq", "name", b"name"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___DocumentEvent: _TypeAlias = DocumentEvent  # noqa: Y015
+
+@_typing.final
 class RepairBodiesRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 

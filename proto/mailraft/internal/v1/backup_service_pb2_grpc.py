@@ -56,6 +56,11 @@ class BackupServiceStub:
                 request_serializer=mailraft_dot_internal_dot_v1_dot_backup__service__pb2.ReadDivergencePointsRequest.SerializeToString,
                 response_deserializer=mailraft_dot_internal_dot_v1_dot_backup__service__pb2.ReadDivergencePointsResponse.FromString,
                 _registered_method=True)
+        self.ReadHistory = channel.unary_stream(
+                '/mailraft.internal.v1.BackupService/ReadHistory',
+                request_serializer=mailraft_dot_internal_dot_v1_dot_backup__service__pb2.ReadHistoryRequest.SerializeToString,
+                response_deserializer=mailraft_dot_internal_dot_v1_dot_backup__service__pb2.ReadHistoryResponse.FromString,
+                _registered_method=True)
         self.RepairBodies = channel.unary_unary(
                 '/mailraft.internal.v1.BackupService/RepairBodies',
                 request_serializer=mailraft_dot_internal_dot_v1_dot_backup__service__pb2.RepairBodiesRequest.SerializeToString,
@@ -125,6 +130,15 @@ class BackupServiceServicer:
     def ReadDivergencePoints(self, request, context):
         """Returns what forced recoveries have recorded about some accounts, including deleted ones.
         Errors: the same as for ReadShard, and STALE_ROUTE. Nodes before 1.0.0 return UNIMPLEMENTED.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ReadHistory(self, request, context):
+        """Streams what the change log of an account records after a MODSEQ. The parts are merged in their
+        order. Errors: the same as for ReadShard, and STALE_ROUTE. Nodes before 1.1.0 return
+        UNIMPLEMENTED.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -203,6 +217,11 @@ def add_BackupServiceServicer_to_server(servicer, server):
                     servicer.ReadDivergencePoints,
                     request_deserializer=mailraft_dot_internal_dot_v1_dot_backup__service__pb2.ReadDivergencePointsRequest.FromString,
                     response_serializer=mailraft_dot_internal_dot_v1_dot_backup__service__pb2.ReadDivergencePointsResponse.SerializeToString,
+            ),
+            'ReadHistory': grpc.unary_stream_rpc_method_handler(
+                    servicer.ReadHistory,
+                    request_deserializer=mailraft_dot_internal_dot_v1_dot_backup__service__pb2.ReadHistoryRequest.FromString,
+                    response_serializer=mailraft_dot_internal_dot_v1_dot_backup__service__pb2.ReadHistoryResponse.SerializeToString,
             ),
             'RepairBodies': grpc.unary_unary_rpc_method_handler(
                     servicer.RepairBodies,
@@ -345,6 +364,33 @@ class BackupService:
             '/mailraft.internal.v1.BackupService/ReadDivergencePoints',
             mailraft_dot_internal_dot_v1_dot_backup__service__pb2.ReadDivergencePointsRequest.SerializeToString,
             mailraft_dot_internal_dot_v1_dot_backup__service__pb2.ReadDivergencePointsResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ReadHistory(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_stream(
+            request,
+            target,
+            '/mailraft.internal.v1.BackupService/ReadHistory',
+            mailraft_dot_internal_dot_v1_dot_backup__service__pb2.ReadHistoryRequest.SerializeToString,
+            mailraft_dot_internal_dot_v1_dot_backup__service__pb2.ReadHistoryResponse.FromString,
             options,
             channel_credentials,
             insecure,

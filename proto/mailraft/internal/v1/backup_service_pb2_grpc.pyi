@@ -56,6 +56,11 @@ class BackupServiceStub:
     """Returns what forced recoveries have recorded about some accounts, including deleted ones.
     Errors: the same as for ReadShard, and STALE_ROUTE. Nodes before 1.0.0 return UNIMPLEMENTED.
     """
+    ReadHistory: _grpc.UnaryStreamMultiCallable[_backup_service_pb2.ReadHistoryRequest, _backup_service_pb2.ReadHistoryResponse]
+    """Streams what the change log of an account records after a MODSEQ. The parts are merged in their
+    order. Errors: the same as for ReadShard, and STALE_ROUTE. Nodes before 1.1.0 return
+    UNIMPLEMENTED.
+    """
     RepairBodies: _grpc.UnaryUnaryMultiCallable[_backup_service_pb2.RepairBodiesRequest, _backup_service_pb2.RepairBodiesResponse]
     """Checks this node's copies of the bodies of some messages, and replaces lost ones with the given
     copies if those match their records. Errors: the same as for ReadShard, and STALE_ROUTE. Nodes
@@ -111,6 +116,11 @@ class BackupServiceAsyncStub(BackupServiceStub):
     ReadDivergencePoints: _aio.UnaryUnaryMultiCallable[_backup_service_pb2.ReadDivergencePointsRequest, _backup_service_pb2.ReadDivergencePointsResponse]  # type: ignore[assignment]
     """Returns what forced recoveries have recorded about some accounts, including deleted ones.
     Errors: the same as for ReadShard, and STALE_ROUTE. Nodes before 1.0.0 return UNIMPLEMENTED.
+    """
+    ReadHistory: _aio.UnaryStreamMultiCallable[_backup_service_pb2.ReadHistoryRequest, _backup_service_pb2.ReadHistoryResponse]  # type: ignore[assignment]
+    """Streams what the change log of an account records after a MODSEQ. The parts are merged in their
+    order. Errors: the same as for ReadShard, and STALE_ROUTE. Nodes before 1.1.0 return
+    UNIMPLEMENTED.
     """
     RepairBodies: _aio.UnaryUnaryMultiCallable[_backup_service_pb2.RepairBodiesRequest, _backup_service_pb2.RepairBodiesResponse]  # type: ignore[assignment]
     """Checks this node's copies of the bodies of some messages, and replaces lost ones with the given
@@ -188,6 +198,17 @@ class BackupServiceServicer(metaclass=_abc_1.ABCMeta):
     ) -> _typing.Union[_backup_service_pb2.ReadDivergencePointsResponse, _abc.Awaitable[_backup_service_pb2.ReadDivergencePointsResponse]]:
         """Returns what forced recoveries have recorded about some accounts, including deleted ones.
         Errors: the same as for ReadShard, and STALE_ROUTE. Nodes before 1.0.0 return UNIMPLEMENTED.
+        """
+
+    @_abc_1.abstractmethod
+    def ReadHistory(
+        self,
+        request: _backup_service_pb2.ReadHistoryRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_abc.Iterator[_backup_service_pb2.ReadHistoryResponse], _abc.AsyncIterator[_backup_service_pb2.ReadHistoryResponse]]:
+        """Streams what the change log of an account records after a MODSEQ. The parts are merged in their
+        order. Errors: the same as for ReadShard, and STALE_ROUTE. Nodes before 1.1.0 return
+        UNIMPLEMENTED.
         """
 
     @_abc_1.abstractmethod

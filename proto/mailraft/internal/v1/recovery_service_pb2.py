@@ -22,17 +22,21 @@ _runtime_version.ValidateProtobufRuntimeVersion(
 _sym_db = _symbol_database.Default()
 
 
+from mailraft.internal.v1 import backup_service_pb2 as mailraft_dot_internal_dot_v1_dot_backup__service__pb2
 from mailraft.internal.v1 import raft_pb2 as mailraft_dot_internal_dot_v1_dot_raft__pb2
+from mailraft.internal.v1 import record_pb2 as mailraft_dot_internal_dot_v1_dot_record__pb2
 from mailraft.v1 import options_pb2 as mailraft_dot_v1_dot_options__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n+mailraft/internal/v1/recovery_service.proto\x12\x14mailraft.internal.v1\x1a\x1fmailraft/internal/v1/raft.proto\x1a\x19mailraft/v1/options.proto\"#\n\rSurveyRequest\x12\x12\n\ncluster_id\x18\x01 \x01(\t\"\x89\x02\n\x0eSurveyResponse\x12\x0f\n\x07node_id\x18\x01 \x01(\r\x12\x0f\n\x07version\x18\x02 \x01(\t\x12\r\n\x05\x65poch\x18\x03 \x01(\x04\x12\x37\n\x08replicas\x18\x04 \x03(\x0b\x32%.mailraft.internal.v1.SurveyedReplica\x12\x35\n\x06\x63opies\x18\x05 \x03(\x0b\x32%.mailraft.internal.v1.SurveyedReplica\x12\x32\n\x06unread\x18\x06 \x03(\x0b\x32\".mailraft.internal.v1.UnreadCopies\x12\x0c\n\x04kept\x18\x07 \x03(\t\x12\x14\n\x0cis_splitting\x18\x08 \x01(\x08\"=\n\x0cUnreadCopies\x12\x0c\n\x04\x63opy\x18\x01 \x01(\t\x12\x0e\n\x06reason\x18\x02 \x01(\t\x12\x0f\n\x07pending\x18\x03 \x01(\x08\"\xc6\x03\n\x0fSurveyedReplica\x12\r\n\x05group\x18\x01 \x01(\r\x12\x12\n\nreplica_id\x18\x02 \x01(\x04\x12\x0f\n\x07stopped\x18\x03 \x01(\x08\x12\x0f\n\x07\x61mnesic\x18\x04 \x01(\x08\x12:\n\rconfiguration\x18\x05 \x01(\x0b\x32#.mailraft.internal.v1.Configuration\x12\x0c\n\x04term\x18\x06 \x01(\x04\x12\x12\n\nlast_index\x18\x07 \x01(\x04\x12\x11\n\tlast_term\x18\x08 \x01(\x04\x12\x14\n\x0c\x63ommit_index\x18\t \x01(\x04\x12\x0e\n\x06leader\x18\n \x01(\x04\x12\x17\n\x0fleader_heard_ms\x18\x0b \x01(\x04\x12\x10\n\x08\x63lock_ms\x18\x0c \x01(\x03\x12\x15\n\rapplied_index\x18\r \x01(\x04\x12\x0c\n\x04\x63opy\x18\x0e \x01(\t\x12\x11\n\trefilling\x18\x0f \x01(\x08\x12\x11\n\tset_aside\x18\x10 \x01(\x08\x12\x0e\n\x06\x64\x61mage\x18\x11 \x01(\t\x12\x13\n\x0bstore_bytes\x18\x12 \x01(\x04\x12\x12\n\nbase_index\x18\x13 \x01(\x04\x12\x18\n\x0b\x64\x61ta_age_ms\x18\x1e \x01(\x04H\x00\x88\x01\x01\x42\x0e\n\x0c_data_age_ms\"\xae\x01\n\x0c\x46orceRequest\x12\x12\n\ncluster_id\x18\x01 \x01(\t\x12\r\n\x05group\x18\x02 \x01(\r\x12\x12\n\nreplica_id\x18\x03 \x01(\x04\x12\x12\n\nlast_index\x18\x04 \x01(\x04\x12\x11\n\tlast_term\x18\x05 \x01(\x04\x12\x0c\n\x04\x63opy\x18\x06 \x01(\t\x12\x32\n\x07witness\x18\x07 \x01(\x0b\x32!.mailraft.internal.v1.WitnessSpan\"]\n\x0bWitnessSpan\x12\x12\n\nreplica_id\x18\x01 \x01(\x04\x12\x13\n\x0b\x61\x66ter_index\x18\x02 \x01(\x04\x12\x12\n\nlast_index\x18\x03 \x01(\x04\x12\x11\n\tlast_term\x18\x04 \x01(\x04\"k\n\x15ReadWitnessLogRequest\x12\x12\n\ncluster_id\x18\x01 \x01(\t\x12\r\n\x05group\x18\x02 \x01(\r\x12/\n\x04span\x18\x03 \x01(\x0b\x32!.mailraft.internal.v1.WitnessSpan\"]\n\x16ReadWitnessLogResponse\x12\x12\n\nafter_term\x18\x01 \x01(\x04\x12/\n\x07\x65ntries\x18\x02 \x03(\x0b\x32\x1e.mailraft.internal.v1.LogEntry\"t\n\rForceResponse\x12\x12\n\nreplica_id\x18\x01 \x01(\x04\x12:\n\rconfiguration\x18\x02 \x01(\x0b\x32#.mailraft.internal.v1.Configuration\x12\x13\n\x0blost_bodies\x18\x03 \x01(\x04\"H\n\x15ListCopiedMailRequest\x12\x12\n\ncluster_id\x18\x01 \x01(\t\x12\x0c\n\x04\x63opy\x18\x02 \x01(\t\x12\r\n\x05group\x18\x03 \x01(\r\"O\n\x16ListCopiedMailResponse\x12\x35\n\x08\x61\x63\x63ounts\x18\x01 \x03(\x0b\x32#.mailraft.internal.v1.CopiedAccount\"\x98\x01\n\rCopiedAccount\x12\x12\n\naccount_id\x18\x01 \x01(\t\x12\x12\n\ncreated_ms\x18\x02 \x01(\x03\x12\x10\n\x08\x63reation\x18\x03 \x01(\t\x12\x35\n\x08messages\x18\x04 \x03(\x0b\x32#.mailraft.internal.v1.CopiedMessage\x12\x16\n\x0equeued_modseqs\x18\x05 \x03(\x04\"r\n\rCopiedMessage\x12\x0f\n\x07message\x18\x01 \x01(\x04\x12\x0e\n\x06sha256\x18\x02 \x01(\x0c\x12\x16\n\x0e\x63reated_modseq\x18\x03 \x01(\x04\x12\x18\n\x10internal_time_ms\x18\x04 \x01(\x03\x12\x0e\n\x06modseq\x18\x05 \x01(\x04\"7\n\x11\x44ropCopiesRequest\x12\x12\n\ncluster_id\x18\x01 \x01(\t\x12\x0e\n\x06\x63opies\x18\x02 \x03(\t\"$\n\x12\x44ropCopiesResponse\x12\x0e\n\x06\x63opies\x18\x01 \x03(\t2\xb4\x04\n\x0fRecoveryService\x12`\n\x06Survey\x12#.mailraft.internal.v1.SurveyRequest\x1a$.mailraft.internal.v1.SurveyResponse\"\x0b\xaa\xaa\xd2\x1b\x06\x08\x0b\x12\x02\x05\x06\x12\\\n\x05\x46orce\x12\".mailraft.internal.v1.ForceRequest\x1a#.mailraft.internal.v1.ForceResponse\"\n\xaa\xaa\xd2\x1b\x05\x08\x0b\x12\x01\x05\x12y\n\x0eReadWitnessLog\x12+.mailraft.internal.v1.ReadWitnessLogRequest\x1a,.mailraft.internal.v1.ReadWitnessLogResponse\"\n\xaa\xaa\xd2\x1b\x05\x08\x0b\x12\x01\x01\x30\x01\x12y\n\x0eListCopiedMail\x12+.mailraft.internal.v1.ListCopiedMailRequest\x1a,.mailraft.internal.v1.ListCopiedMailResponse\"\n\xaa\xaa\xd2\x1b\x05\x08\x0b\x12\x01\x05\x30\x01\x12k\n\nDropCopies\x12\'.mailraft.internal.v1.DropCopiesRequest\x1a(.mailraft.internal.v1.DropCopiesResponse\"\n\xaa\xaa\xd2\x1b\x05\x08\x0b\x12\x01\x05\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n+mailraft/internal/v1/recovery_service.proto\x12\x14mailraft.internal.v1\x1a)mailraft/internal/v1/backup_service.proto\x1a\x1fmailraft/internal/v1/raft.proto\x1a!mailraft/internal/v1/record.proto\x1a\x19mailraft/v1/options.proto\"#\n\rSurveyRequest\x12\x12\n\ncluster_id\x18\x01 \x01(\t\"\x89\x02\n\x0eSurveyResponse\x12\x0f\n\x07node_id\x18\x01 \x01(\r\x12\x0f\n\x07version\x18\x02 \x01(\t\x12\r\n\x05\x65poch\x18\x03 \x01(\x04\x12\x37\n\x08replicas\x18\x04 \x03(\x0b\x32%.mailraft.internal.v1.SurveyedReplica\x12\x35\n\x06\x63opies\x18\x05 \x03(\x0b\x32%.mailraft.internal.v1.SurveyedReplica\x12\x32\n\x06unread\x18\x06 \x03(\x0b\x32\".mailraft.internal.v1.UnreadCopies\x12\x0c\n\x04kept\x18\x07 \x03(\t\x12\x14\n\x0cis_splitting\x18\x08 \x01(\x08\"=\n\x0cUnreadCopies\x12\x0c\n\x04\x63opy\x18\x01 \x01(\t\x12\x0e\n\x06reason\x18\x02 \x01(\t\x12\x0f\n\x07pending\x18\x03 \x01(\x08\"\xc6\x03\n\x0fSurveyedReplica\x12\r\n\x05group\x18\x01 \x01(\r\x12\x12\n\nreplica_id\x18\x02 \x01(\x04\x12\x0f\n\x07stopped\x18\x03 \x01(\x08\x12\x0f\n\x07\x61mnesic\x18\x04 \x01(\x08\x12:\n\rconfiguration\x18\x05 \x01(\x0b\x32#.mailraft.internal.v1.Configuration\x12\x0c\n\x04term\x18\x06 \x01(\x04\x12\x12\n\nlast_index\x18\x07 \x01(\x04\x12\x11\n\tlast_term\x18\x08 \x01(\x04\x12\x14\n\x0c\x63ommit_index\x18\t \x01(\x04\x12\x0e\n\x06leader\x18\n \x01(\x04\x12\x17\n\x0fleader_heard_ms\x18\x0b \x01(\x04\x12\x10\n\x08\x63lock_ms\x18\x0c \x01(\x03\x12\x15\n\rapplied_index\x18\r \x01(\x04\x12\x0c\n\x04\x63opy\x18\x0e \x01(\t\x12\x11\n\trefilling\x18\x0f \x01(\x08\x12\x11\n\tset_aside\x18\x10 \x01(\x08\x12\x0e\n\x06\x64\x61mage\x18\x11 \x01(\t\x12\x13\n\x0bstore_bytes\x18\x12 \x01(\x04\x12\x12\n\nbase_index\x18\x13 \x01(\x04\x12\x18\n\x0b\x64\x61ta_age_ms\x18\x1e \x01(\x04H\x00\x88\x01\x01\x42\x0e\n\x0c_data_age_ms\"\xae\x01\n\x0c\x46orceRequest\x12\x12\n\ncluster_id\x18\x01 \x01(\t\x12\r\n\x05group\x18\x02 \x01(\r\x12\x12\n\nreplica_id\x18\x03 \x01(\x04\x12\x12\n\nlast_index\x18\x04 \x01(\x04\x12\x11\n\tlast_term\x18\x05 \x01(\x04\x12\x0c\n\x04\x63opy\x18\x06 \x01(\t\x12\x32\n\x07witness\x18\x07 \x01(\x0b\x32!.mailraft.internal.v1.WitnessSpan\"]\n\x0bWitnessSpan\x12\x12\n\nreplica_id\x18\x01 \x01(\x04\x12\x13\n\x0b\x61\x66ter_index\x18\x02 \x01(\x04\x12\x12\n\nlast_index\x18\x03 \x01(\x04\x12\x11\n\tlast_term\x18\x04 \x01(\x04\"k\n\x15ReadWitnessLogRequest\x12\x12\n\ncluster_id\x18\x01 \x01(\t\x12\r\n\x05group\x18\x02 \x01(\r\x12/\n\x04span\x18\x03 \x01(\x0b\x32!.mailraft.internal.v1.WitnessSpan\"]\n\x16ReadWitnessLogResponse\x12\x12\n\nafter_term\x18\x01 \x01(\x04\x12/\n\x07\x65ntries\x18\x02 \x03(\x0b\x32\x1e.mailraft.internal.v1.LogEntry\"t\n\rForceResponse\x12\x12\n\nreplica_id\x18\x01 \x01(\x04\x12:\n\rconfiguration\x18\x02 \x01(\x0b\x32#.mailraft.internal.v1.Configuration\x12\x13\n\x0blost_bodies\x18\x03 \x01(\x04\"_\n\x15ListCopiedMailRequest\x12\x12\n\ncluster_id\x18\x01 \x01(\t\x12\x0c\n\x04\x63opy\x18\x02 \x01(\t\x12\r\n\x05group\x18\x03 \x01(\r\x12\x15\n\rwith_settings\x18\x04 \x01(\x08\"\x81\x01\n\x16ListCopiedMailResponse\x12\x35\n\x08\x61\x63\x63ounts\x18\x01 \x03(\x0b\x32#.mailraft.internal.v1.CopiedAccount\x12\x30\n\x05names\x18\x02 \x01(\x0b\x32!.mailraft.internal.v1.CopiedNames\"\xb7\x02\n\rCopiedAccount\x12\x12\n\naccount_id\x18\x01 \x01(\t\x12\x12\n\ncreated_ms\x18\x02 \x01(\x03\x12\x10\n\x08\x63reation\x18\x03 \x01(\t\x12\x35\n\x08messages\x18\x04 \x03(\x0b\x32#.mailraft.internal.v1.CopiedMessage\x12\x16\n\x0equeued_modseqs\x18\x05 \x03(\x04\x12\x16\n\x0esettings_parts\x18\x06 \x03(\x0c\x12O\n\x0f\x63hange_times_ms\x18\x07 \x03(\x0b\x32\x36.mailraft.internal.v1.CopiedAccount.ChangeTimesMsEntry\x1a\x34\n\x12\x43hangeTimesMsEntry\x12\x0b\n\x03key\x18\x01 \x01(\x04\x12\r\n\x05value\x18\x02 \x01(\x03:\x02\x38\x01\"\xbf\x03\n\x0e\x43opiedSettings\x12\x33\n\x06record\x18\x01 \x01(\x0b\x32#.mailraft.internal.v1.AccountRecord\x12\x1e\n\x16predecessor_deleted_ms\x18\x02 \x01(\x03\x12\x17\n\x0f\x64isabled_modseq\x18\x03 \x01(\x04\x12\x37\n\tpasswords\x18\x04 \x03(\x0b\x32$.mailraft.internal.v1.CopiedPassword\x12\x35\n\x08grantees\x18\x05 \x03(\x0b\x32#.mailraft.internal.v1.GranteeRecord\x12\x36\n\tmailboxes\x18\x06 \x03(\x0b\x32#.mailraft.internal.v1.MailboxRecord\x12\x37\n\tdocuments\x18\x07 \x03(\x0b\x32$.mailraft.internal.v1.CopiedDocument\x12\x15\n\ractive_script\x18\x08 \x01(\t\x12\x35\n\x07history\x18\t \x01(\x0b\x32$.mailraft.internal.v1.AccountHistory\x12\x10\n\x08\x63lock_ms\x18\n \x01(\x03\"B\n\x0e\x43opiedPassword\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x12\n\ncreated_ms\x18\x02 \x01(\x03\x12\x0e\n\x06modseq\x18\x03 \x01(\x04\"d\n\x0e\x43opiedDocument\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x34\n\x06record\x18\x02 \x01(\x0b\x32$.mailraft.internal.v1.DocumentRecord\x12\x0e\n\x06sha256\x18\x03 \x01(\x0c\"\xb2\x01\n\x0b\x43opiedNames\x12\x12\n\nfirst_slot\x18\x01 \x01(\r\x12\x10\n\x08\x65nd_slot\x18\x02 \x01(\r\x12\x10\n\x08\x63lock_ms\x18\x03 \x01(\x03\x12\x32\n\x07\x61liases\x18\x04 \x03(\x0b\x32!.mailraft.internal.v1.CopiedAlias\x12\x37\n\tdeletions\x18\x05 \x03(\x0b\x32$.mailraft.internal.v1.CopiedDeletion\"N\n\x0b\x43opiedAlias\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x31\n\x06record\x18\x02 \x01(\x0b\x32!.mailraft.internal.v1.AliasRecord\"_\n\x0e\x43opiedDeletion\x12\x12\n\naccount_id\x18\x01 \x01(\t\x12\x39\n\ttombstone\x18\x02 \x01(\x0b\x32&.mailraft.internal.v1.AccountTombstone\"r\n\rCopiedMessage\x12\x0f\n\x07message\x18\x01 \x01(\x04\x12\x0e\n\x06sha256\x18\x02 \x01(\x0c\x12\x16\n\x0e\x63reated_modseq\x18\x03 \x01(\x04\x12\x18\n\x10internal_time_ms\x18\x04 \x01(\x03\x12\x0e\n\x06modseq\x18\x05 \x01(\x04\"7\n\x11\x44ropCopiesRequest\x12\x12\n\ncluster_id\x18\x01 \x01(\t\x12\x0e\n\x06\x63opies\x18\x02 \x03(\t\"$\n\x12\x44ropCopiesResponse\x12\x0e\n\x06\x63opies\x18\x01 \x03(\t2\xb4\x04\n\x0fRecoveryService\x12`\n\x06Survey\x12#.mailraft.internal.v1.SurveyRequest\x1a$.mailraft.internal.v1.SurveyResponse\"\x0b\xaa\xaa\xd2\x1b\x06\x08\x0b\x12\x02\x05\x06\x12\\\n\x05\x46orce\x12\".mailraft.internal.v1.ForceRequest\x1a#.mailraft.internal.v1.ForceResponse\"\n\xaa\xaa\xd2\x1b\x05\x08\x0b\x12\x01\x05\x12y\n\x0eReadWitnessLog\x12+.mailraft.internal.v1.ReadWitnessLogRequest\x1a,.mailraft.internal.v1.ReadWitnessLogResponse\"\n\xaa\xaa\xd2\x1b\x05\x08\x0b\x12\x01\x01\x30\x01\x12y\n\x0eListCopiedMail\x12+.mailraft.internal.v1.ListCopiedMailRequest\x1a,.mailraft.internal.v1.ListCopiedMailResponse\"\n\xaa\xaa\xd2\x1b\x05\x08\x0b\x12\x01\x05\x30\x01\x12k\n\nDropCopies\x12\'.mailraft.internal.v1.DropCopiesRequest\x1a(.mailraft.internal.v1.DropCopiesResponse\"\n\xaa\xaa\xd2\x1b\x05\x08\x0b\x12\x01\x05\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'mailraft.internal.v1.recovery_service_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
+  _globals['_COPIEDACCOUNT_CHANGETIMESMSENTRY']._loaded_options = None
+  _globals['_COPIEDACCOUNT_CHANGETIMESMSENTRY']._serialized_options = b'8\001'
   _globals['_RECOVERYSERVICE'].methods_by_name['Survey']._loaded_options = None
   _globals['_RECOVERYSERVICE'].methods_by_name['Survey']._serialized_options = b'\252\252\322\033\006\010\013\022\002\005\006'
   _globals['_RECOVERYSERVICE'].methods_by_name['Force']._loaded_options = None
@@ -43,36 +47,50 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_RECOVERYSERVICE'].methods_by_name['ListCopiedMail']._serialized_options = b'\252\252\322\033\005\010\013\022\001\005'
   _globals['_RECOVERYSERVICE'].methods_by_name['DropCopies']._loaded_options = None
   _globals['_RECOVERYSERVICE'].methods_by_name['DropCopies']._serialized_options = b'\252\252\322\033\005\010\013\022\001\005'
-  _globals['_SURVEYREQUEST']._serialized_start=129
-  _globals['_SURVEYREQUEST']._serialized_end=164
-  _globals['_SURVEYRESPONSE']._serialized_start=167
-  _globals['_SURVEYRESPONSE']._serialized_end=432
-  _globals['_UNREADCOPIES']._serialized_start=434
-  _globals['_UNREADCOPIES']._serialized_end=495
-  _globals['_SURVEYEDREPLICA']._serialized_start=498
-  _globals['_SURVEYEDREPLICA']._serialized_end=952
-  _globals['_FORCEREQUEST']._serialized_start=955
-  _globals['_FORCEREQUEST']._serialized_end=1129
-  _globals['_WITNESSSPAN']._serialized_start=1131
-  _globals['_WITNESSSPAN']._serialized_end=1224
-  _globals['_READWITNESSLOGREQUEST']._serialized_start=1226
-  _globals['_READWITNESSLOGREQUEST']._serialized_end=1333
-  _globals['_READWITNESSLOGRESPONSE']._serialized_start=1335
-  _globals['_READWITNESSLOGRESPONSE']._serialized_end=1428
-  _globals['_FORCERESPONSE']._serialized_start=1430
-  _globals['_FORCERESPONSE']._serialized_end=1546
-  _globals['_LISTCOPIEDMAILREQUEST']._serialized_start=1548
-  _globals['_LISTCOPIEDMAILREQUEST']._serialized_end=1620
-  _globals['_LISTCOPIEDMAILRESPONSE']._serialized_start=1622
-  _globals['_LISTCOPIEDMAILRESPONSE']._serialized_end=1701
-  _globals['_COPIEDACCOUNT']._serialized_start=1704
-  _globals['_COPIEDACCOUNT']._serialized_end=1856
-  _globals['_COPIEDMESSAGE']._serialized_start=1858
-  _globals['_COPIEDMESSAGE']._serialized_end=1972
-  _globals['_DROPCOPIESREQUEST']._serialized_start=1974
-  _globals['_DROPCOPIESREQUEST']._serialized_end=2029
-  _globals['_DROPCOPIESRESPONSE']._serialized_start=2031
-  _globals['_DROPCOPIESRESPONSE']._serialized_end=2067
-  _globals['_RECOVERYSERVICE']._serialized_start=2070
-  _globals['_RECOVERYSERVICE']._serialized_end=2634
+  _globals['_SURVEYREQUEST']._serialized_start=207
+  _globals['_SURVEYREQUEST']._serialized_end=242
+  _globals['_SURVEYRESPONSE']._serialized_start=245
+  _globals['_SURVEYRESPONSE']._serialized_end=510
+  _globals['_UNREADCOPIES']._serialized_start=512
+  _globals['_UNREADCOPIES']._serialized_end=573
+  _globals['_SURVEYEDREPLICA']._serialized_start=576
+  _globals['_SURVEYEDREPLICA']._serialized_end=1030
+  _globals['_FORCEREQUEST']._serialized_start=1033
+  _globals['_FORCEREQUEST']._serialized_end=1207
+  _globals['_WITNESSSPAN']._serialized_start=1209
+  _globals['_WITNESSSPAN']._serialized_end=1302
+  _globals['_READWITNESSLOGREQUEST']._serialized_start=1304
+  _globals['_READWITNESSLOGREQUEST']._serialized_end=1411
+  _globals['_READWITNESSLOGRESPONSE']._serialized_start=1413
+  _globals['_READWITNESSLOGRESPONSE']._serialized_end=1506
+  _globals['_FORCERESPONSE']._serialized_start=1508
+  _globals['_FORCERESPONSE']._serialized_end=1624
+  _globals['_LISTCOPIEDMAILREQUEST']._serialized_start=1626
+  _globals['_LISTCOPIEDMAILREQUEST']._serialized_end=1721
+  _globals['_LISTCOPIEDMAILRESPONSE']._serialized_start=1724
+  _globals['_LISTCOPIEDMAILRESPONSE']._serialized_end=1853
+  _globals['_COPIEDACCOUNT']._serialized_start=1856
+  _globals['_COPIEDACCOUNT']._serialized_end=2167
+  _globals['_COPIEDACCOUNT_CHANGETIMESMSENTRY']._serialized_start=2115
+  _globals['_COPIEDACCOUNT_CHANGETIMESMSENTRY']._serialized_end=2167
+  _globals['_COPIEDSETTINGS']._serialized_start=2170
+  _globals['_COPIEDSETTINGS']._serialized_end=2617
+  _globals['_COPIEDPASSWORD']._serialized_start=2619
+  _globals['_COPIEDPASSWORD']._serialized_end=2685
+  _globals['_COPIEDDOCUMENT']._serialized_start=2687
+  _globals['_COPIEDDOCUMENT']._serialized_end=2787
+  _globals['_COPIEDNAMES']._serialized_start=2790
+  _globals['_COPIEDNAMES']._serialized_end=2968
+  _globals['_COPIEDALIAS']._serialized_start=2970
+  _globals['_COPIEDALIAS']._serialized_end=3048
+  _globals['_COPIEDDELETION']._serialized_start=3050
+  _globals['_COPIEDDELETION']._serialized_end=3145
+  _globals['_COPIEDMESSAGE']._serialized_start=3147
+  _globals['_COPIEDMESSAGE']._serialized_end=3261
+  _globals['_DROPCOPIESREQUEST']._serialized_start=3263
+  _globals['_DROPCOPIESREQUEST']._serialized_end=3318
+  _globals['_DROPCOPIESRESPONSE']._serialized_start=3320
+  _globals['_DROPCOPIESRESPONSE']._serialized_end=3356
+  _globals['_RECOVERYSERVICE']._serialized_start=3359
+  _globals['_RECOVERYSERVICE']._serialized_end=3923
 # @@protoc_insertion_point(module_scope)

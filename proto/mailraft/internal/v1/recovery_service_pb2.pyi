@@ -9,7 +9,9 @@ from collections import abc as _abc
 from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
 from google.protobuf.internal import containers as _containers
+from mailraft.internal.v1 import backup_service_pb2 as _backup_service_pb2
 from mailraft.internal.v1 import raft_pb2 as _raft_pb2
+from mailraft.internal.v1 import record_pb2 as _record_pb2
 import builtins as _builtins
 import sys
 import typing as _typing
@@ -383,20 +385,24 @@ class ListCopiedMailRequest(_message.Message):
     CLUSTER_ID_FIELD_NUMBER: _builtins.int
     COPY_FIELD_NUMBER: _builtins.int
     GROUP_FIELD_NUMBER: _builtins.int
+    WITH_SETTINGS_FIELD_NUMBER: _builtins.int
     cluster_id: _builtins.str
     copy: _builtins.str
     """The name of the store; see SurveyedReplica.copy."""
     group: _builtins.int
+    with_settings: _builtins.bool
+    """Also lists what the copy stores besides mail. Nodes before 1.1.0 ignore it."""
     def __init__(
         self,
         *,
         cluster_id: _builtins.str = ...,
         copy: _builtins.str = ...,
         group: _builtins.int = ...,
+        with_settings: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "copy", b"copy", "group", b"group"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "copy", b"copy", "group", b"group", "with_settings", b"with_settings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -407,18 +413,24 @@ class ListCopiedMailResponse(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     ACCOUNTS_FIELD_NUMBER: _builtins.int
+    NAMES_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def accounts(self) -> _containers.RepeatedCompositeFieldContainer[Global___CopiedAccount]:
         """An account with many messages continues in the next response."""
+
+    @_builtins.property
+    def names(self) -> Global___CopiedNames:
+        """With `with_settings`, the last responses have the parts of this message."""
 
     def __init__(
         self,
         *,
         accounts: _abc.Iterable[Global___CopiedAccount] | None = ...,
+        names: Global___CopiedNames | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["names", b"names"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["accounts", b"accounts"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["accounts", b"accounts", "names", b"names"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -428,11 +440,33 @@ Global___ListCopiedMailResponse: _TypeAlias = ListCopiedMailResponse  # noqa: Y0
 class CopiedAccount(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
+    @_typing.final
+    class ChangeTimesMsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.int
+        value: _builtins.int
+        def __init__(
+            self,
+            *,
+            key: _builtins.int = ...,
+            value: _builtins.int = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     ACCOUNT_ID_FIELD_NUMBER: _builtins.int
     CREATED_MS_FIELD_NUMBER: _builtins.int
     CREATION_FIELD_NUMBER: _builtins.int
     MESSAGES_FIELD_NUMBER: _builtins.int
     QUEUED_MODSEQS_FIELD_NUMBER: _builtins.int
+    SETTINGS_PARTS_FIELD_NUMBER: _builtins.int
+    CHANGE_TIMES_MS_FIELD_NUMBER: _builtins.int
     account_id: _builtins.str
     created_ms: _builtins.int
     creation: _builtins.str
@@ -443,6 +477,14 @@ class CopiedAccount(_message.Message):
     def queued_modseqs(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """For each outgoing mail in the account's queue, the MODSEQ at which it was queued."""
 
+    @_builtins.property
+    def settings_parts(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
+        """With `with_settings`: the parts of a serialized CopiedSettings, which can exceed one response."""
+
+    @_builtins.property
+    def change_times_ms(self) -> _containers.ScalarMap[_builtins.int, _builtins.int]:
+        """With `with_settings`: the times of the account's newest changes, by MODSEQ."""
+
     def __init__(
         self,
         *,
@@ -451,14 +493,211 @@ class CopiedAccount(_message.Message):
         creation: _builtins.str = ...,
         messages: _abc.Iterable[Global___CopiedMessage] | None = ...,
         queued_modseqs: _abc.Iterable[_builtins.int] | None = ...,
+        settings_parts: _abc.Iterable[_builtins.bytes] | None = ...,
+        change_times_ms: _abc.Mapping[_builtins.int, _builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["account_id", b"account_id", "created_ms", b"created_ms", "creation", b"creation", "messages", b"messages", "queued_modseqs", b"queued_modseqs"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["account_id", b"account_id", "change_times_ms", b"change_times_ms", "created_ms", b"created_ms", "creation", b"creation", "messages", b"messages", "queued_modseqs", b"queued_modseqs", "settings_parts", b"settings_parts"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___CopiedAccount: _TypeAlias = CopiedAccount  # noqa: Y015
+
+@_typing.final
+class CopiedSettings(_message.Message):
+    """What an account of an old replica stores besides mail."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    RECORD_FIELD_NUMBER: _builtins.int
+    PREDECESSOR_DELETED_MS_FIELD_NUMBER: _builtins.int
+    DISABLED_MODSEQ_FIELD_NUMBER: _builtins.int
+    PASSWORDS_FIELD_NUMBER: _builtins.int
+    GRANTEES_FIELD_NUMBER: _builtins.int
+    MAILBOXES_FIELD_NUMBER: _builtins.int
+    DOCUMENTS_FIELD_NUMBER: _builtins.int
+    ACTIVE_SCRIPT_FIELD_NUMBER: _builtins.int
+    HISTORY_FIELD_NUMBER: _builtins.int
+    CLOCK_MS_FIELD_NUMBER: _builtins.int
+    predecessor_deleted_ms: _builtins.int
+    """When the previous account with this name was deleted, or 0."""
+    disabled_modseq: _builtins.int
+    """See LastLoginRecord."""
+    active_script: _builtins.str
+    """The content of the document that names the active Sieve script, if that is in `documents`."""
+    clock_ms: _builtins.int
+    """See CopiedNames."""
+    @_builtins.property
+    def record(self) -> _record_pb2.AccountRecord: ...
+    @_builtins.property
+    def passwords(self) -> _containers.RepeatedCompositeFieldContainer[Global___CopiedPassword]: ...
+    @_builtins.property
+    def grantees(self) -> _containers.RepeatedCompositeFieldContainer[_record_pb2.GranteeRecord]: ...
+    @_builtins.property
+    def mailboxes(self) -> _containers.RepeatedCompositeFieldContainer[_record_pb2.MailboxRecord]: ...
+    @_builtins.property
+    def documents(self) -> _containers.RepeatedCompositeFieldContainer[Global___CopiedDocument]: ...
+    @_builtins.property
+    def history(self) -> _backup_service_pb2.AccountHistory: ...
+    def __init__(
+        self,
+        *,
+        record: _record_pb2.AccountRecord | None = ...,
+        predecessor_deleted_ms: _builtins.int = ...,
+        disabled_modseq: _builtins.int = ...,
+        passwords: _abc.Iterable[Global___CopiedPassword] | None = ...,
+        grantees: _abc.Iterable[_record_pb2.GranteeRecord] | None = ...,
+        mailboxes: _abc.Iterable[_record_pb2.MailboxRecord] | None = ...,
+        documents: _abc.Iterable[Global___CopiedDocument] | None = ...,
+        active_script: _builtins.str = ...,
+        history: _backup_service_pb2.AccountHistory | None = ...,
+        clock_ms: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["history", b"history", "record", b"record"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["active_script", b"active_script", "clock_ms", b"clock_ms", "disabled_modseq", b"disabled_modseq", "documents", b"documents", "grantees", b"grantees", "history", b"history", "mailboxes", b"mailboxes", "passwords", b"passwords", "predecessor_deleted_ms", b"predecessor_deleted_ms", "record", b"record"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___CopiedSettings: _TypeAlias = CopiedSettings  # noqa: Y015
+
+@_typing.final
+class CopiedPassword(_message.Message):
+    """A PasswordRecord without its hash."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    CREATED_MS_FIELD_NUMBER: _builtins.int
+    MODSEQ_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    created_ms: _builtins.int
+    modseq: _builtins.int
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+        created_ms: _builtins.int = ...,
+        modseq: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["created_ms", b"created_ms", "modseq", b"modseq", "name", b"name"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___CopiedPassword: _TypeAlias = CopiedPassword  # noqa: Y015
+
+@_typing.final
+class CopiedDocument(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    RECORD_FIELD_NUMBER: _builtins.int
+    SHA256_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    sha256: _builtins.bytes
+    """The hash of the content. It is empty for the documents of the queue."""
+    @_builtins.property
+    def record(self) -> _record_pb2.DocumentRecord: ...
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+        record: _record_pb2.DocumentRecord | None = ...,
+        sha256: _builtins.bytes = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["record", b"record"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name", "record", b"record", "sha256", b"sha256"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___CopiedDocument: _TypeAlias = CopiedDocument  # noqa: Y015
+
+@_typing.final
+class CopiedNames(_message.Message):
+    """The aliases and the deleted accounts of an old replica."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    FIRST_SLOT_FIELD_NUMBER: _builtins.int
+    END_SLOT_FIELD_NUMBER: _builtins.int
+    CLOCK_MS_FIELD_NUMBER: _builtins.int
+    ALIASES_FIELD_NUMBER: _builtins.int
+    DELETIONS_FIELD_NUMBER: _builtins.int
+    first_slot: _builtins.int
+    """The half-open range of the slots that the replica has not given up in a split."""
+    end_slot: _builtins.int
+    clock_ms: _builtins.int
+    """The highest time of any command in the replica's log."""
+    @_builtins.property
+    def aliases(self) -> _containers.RepeatedCompositeFieldContainer[Global___CopiedAlias]: ...
+    @_builtins.property
+    def deletions(self) -> _containers.RepeatedCompositeFieldContainer[Global___CopiedDeletion]: ...
+    def __init__(
+        self,
+        *,
+        first_slot: _builtins.int = ...,
+        end_slot: _builtins.int = ...,
+        clock_ms: _builtins.int = ...,
+        aliases: _abc.Iterable[Global___CopiedAlias] | None = ...,
+        deletions: _abc.Iterable[Global___CopiedDeletion] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["aliases", b"aliases", "clock_ms", b"clock_ms", "deletions", b"deletions", "end_slot", b"end_slot", "first_slot", b"first_slot"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___CopiedNames: _TypeAlias = CopiedNames  # noqa: Y015
+
+@_typing.final
+class CopiedAlias(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    RECORD_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    @_builtins.property
+    def record(self) -> _record_pb2.AliasRecord: ...
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+        record: _record_pb2.AliasRecord | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["record", b"record"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name", "record", b"record"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___CopiedAlias: _TypeAlias = CopiedAlias  # noqa: Y015
+
+@_typing.final
+class CopiedDeletion(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ACCOUNT_ID_FIELD_NUMBER: _builtins.int
+    TOMBSTONE_FIELD_NUMBER: _builtins.int
+    account_id: _builtins.str
+    @_builtins.property
+    def tombstone(self) -> _record_pb2.AccountTombstone: ...
+    def __init__(
+        self,
+        *,
+        account_id: _builtins.str = ...,
+        tombstone: _record_pb2.AccountTombstone | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["tombstone", b"tombstone"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["account_id", b"account_id", "tombstone", b"tombstone"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___CopiedDeletion: _TypeAlias = CopiedDeletion  # noqa: Y015
 
 @_typing.final
 class CopiedMessage(_message.Message):

@@ -86,7 +86,7 @@ async def test_lost_mail_is_previewed_and_restored_once(site):
     [found] = await site.check_copies()
     assert found["state"] == "none"
     output = (await site.run("unsafe drop-copies --dry-run")).output
-    assert "Sieve scripts, flags and folders were not compared" in output
+    assert "flags, moves and deletions of messages were not compared" in output
 
 
 async def lose(site, *subjects):
@@ -393,8 +393,10 @@ async def test_outgoing_mail_is_named_and_not_sent(site):
     assert not await list_queue()
     site.keep(old)
     assert [each["queued"] for each in await site.check_copies()] == [1]
-    await site.restore(old, "--all --requeue")
+    output = await site.restore(old, "--all --requeue")
+    assert output.count("requeued=1") == 2
     assert await list_queue() == [each.name for each in redirect]
+    assert [each["queued"] for each in await site.check_copies()] == [0]
     await site.client.write_documents("alice", [DeleteDocument(each.name) for each in redirect])
     await site.restore(old, "--all --requeue")
     assert not await list_queue()
