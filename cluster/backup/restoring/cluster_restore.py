@@ -6,6 +6,7 @@ restore until it has finished, so that gateways defer mail (docs/design/recovery
 
 from __future__ import annotations
 
+import asyncio
 import time
 from collections.abc import Awaitable, Callable, Collection
 from contextlib import AbstractContextManager, nullcontext
@@ -40,7 +41,7 @@ from mailraft.internal.v1 import meta_pb2, restore_service_pb2
 from mailraft.v1 import cluster_pb2
 from mailraft.wire import errors, feature_levels
 
-_BEGIN_ATTEMPTS_MAX = 10
+_BEGIN_ATTEMPTS_MAX, _BEGIN_PAUSE_S = 60, 1.0
 _NEW_IDS = "the accounts are copied, so their messages and folders get new IDs, because"
 
 ProgressFactory = Callable[[str, int], AbstractContextManager[ProgressBar]]
@@ -257,9 +258,11 @@ class ClusterRestore:
             first.MergeFrom(begin)
             try:
                 await self._client.begin(first, if_epoch=progress.map.epoch)
-            except errors.EpochMismatchError:
+            # The nodes of a new cluster may still be registering, or moving their empty replicas.
+            except (errors.EpochMismatchError, errors.JobConflictError):
                 if not remaining:
                     raise
+                await asyncio.sleep(_BEGIN_PAUSE_S)
             else:
                 return
 

@@ -11,15 +11,14 @@ from pathlib import Path
 import pytest
 
 import commands
-from mailraft.client import Consistency
 from mailraft.cluster.local.cluster import LocalCluster, LocalOptions
 from mailraft.node.common import failpoints
 from restored_site import read_mail
+from waiting import wait_until
 
 pytestmark = [pytest.mark.xdist_group("processes"), pytest.mark.timeout(900)]
 
 NAMES = [f"user{number}@localhost" for number in range(24)]
-READS = {"consistency": Consistency.LINEARIZABLE}
 NODE_POINTS = ("snapshot.after_pack", "snapshot.before_flip", "snapshot.after_flip")
 
 
@@ -38,7 +37,7 @@ async def test_a_restore_survives_a_kill_at_each_step(tmp_path: Path, monkeypatc
     rng = random.Random(1)
     async with LocalCluster(tmp_path / "old", LocalOptions(nodes=1, shards=8)) as old:
         await old.wait_ready()
-        async with old.client(reads=READS) as client:
+        async with old.client(deadline_s=60) as client:
             for name in NAMES:
                 await client.create_account(name)
                 await client.append(name, [rng.randbytes(300_000) for _ in range(4)])
@@ -48,6 +47,15 @@ async def test_a_restore_survives_a_kill_at_each_step(tmp_path: Path, monkeypatc
         await new.wait_ready()
         restore = ("restore", "cluster", *commands.build_connection_options(new), *store)
 
+        async def start_nodes(*nodes: int) -> None:
+            for node in nodes:
+                new.start(node)
+
+            async def do_respond() -> bool:
+                return len(await new.maps(nodes)) == len(nodes)
+
+            await wait_until(do_respond)
+
         async def kill_command(point: str) -> None:
             with monkeypatch.context() as patch:
                 patch.setenv(failpoints.VARIABLE, f"{point}=kill")
@@ -56,15 +64,14 @@ async def test_a_restore_survives_a_kill_at_each_step(tmp_path: Path, monkeypatc
 
         async def kill_node(node: int, point: str) -> None:
             new.kill(node)
+            child = next(each for each in new.children() if each.name == f"n{node}")
             with monkeypatch.context() as patch:
-                patch.setenv(failpoints.VARIABLE, f"{point}=kill")
-                new.start(node)
-            await new.maps([node])
+                patch.setattr(child, "settings", {**child.settings, "failpoints": f"{point}=kill"})
+                await start_nodes(node)
             output = await commands.run(*restore, expect=3)
             assert f"node n{node} cannot install" in output
             assert await new.stopped(node), point
-            new.start(node)
-            await new.maps([node])
+            await start_nodes(node)
 
         before_record = failpoints.RESTORE_NAMES.index("restore.before_record")
         for point in failpoints.RESTORE_NAMES[:before_record]:
@@ -75,12 +82,10 @@ async def test_a_restore_survives_a_kill_at_each_step(tmp_path: Path, monkeypatc
             await kill_command(point)
             if point == "restore.after_record":
                 new.kill_all_nodes()
-                for node in new.nodes:
-                    new.start(node)
-                await new.maps(new.nodes)
+                await start_nodes(*new.nodes)
         assert (await commands.run_json(*restore))["is_installed"]
         await new.wait_ready()
-        async with new.client(reads=READS) as client:
+        async with new.client(deadline_s=60) as client:
             assert await read_mail(client) == expected
         for check in ("hash", "blobs"):
             await commands.run("check", check, *commands.build_connection_options(new))
