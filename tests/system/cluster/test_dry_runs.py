@@ -118,6 +118,7 @@ ARGUMENTS = {
     "restore account": "alice --store store --into carol",
     "restore cluster": "--store store",
     "restore packs": "--store store",
+    "restore abandon": "",
     "unsafe recover": "",
     "unsafe drop-copies": "",
     "unsafe drop-packs": "",
