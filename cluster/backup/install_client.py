@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import suppress
-from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar
 
 import grpc
@@ -44,10 +43,6 @@ class ShardInstallError(ClusterError):
     reason = "INSTALL_FAILED"
 
 
-class _NotStartedError(Exception):
-    """A node does not run its replica of a shard yet."""
-
-
 class InstallClient:
     """Records the progress of a restore in the meta group, and sends shards to the nodes."""
 
@@ -79,30 +74,31 @@ class InstallClient:
         await self._change(meta_pb2.RestoreStep(attempt=self.attempt, installed_shard=group))
         failpoints.hit("restore.after_record")
 
-    async def wait_for_leaders(self) -> None:
-        """Return when every shard serves linearizable reads. Raises MailraftError."""
-        await self.fetch_progress()
+    async def wait_until_running(self, group: int) -> None:
+        """Wait until the nodes have started an installed shard, and it has a leader.
 
-        async def read(group: int, node: int) -> None:
+        Raises MailraftError.
+        """
+
+        async def read(node: int) -> None:
             stub = backup_service_pb2_grpc.BackupServiceStub(self._nodes.get_channel(node))
             request = backup_service_pb2.ReadDivergencePointsRequest(group=group)
-            try:
-                await stub.ReadDivergencePoints(request, timeout=CALL_S_MAX)
-            except grpc.aio.AioRpcError as error:
-                if error.code() != grpc.StatusCode.NOT_FOUND:
-                    raise
-                # The node has yet to learn that the shard may run.
-                raise _NotStartedError from error
+            await stub.ReadDivergencePoints(request, timeout=CALL_S_MAX)
 
-        for group in self._nodes.groups:
-            for remaining in reversed(range(_POLLS_MAX)):
-                try:
-                    await self._nodes.call_with_retries(group, partial(read, group))
+        async def has_no_replica(node: int) -> bool:
+            try:
+                await read(node)
+            except grpc.aio.AioRpcError as error:
+                return error.code() == grpc.StatusCode.NOT_FOUND
+            return False
+
+        # Callers do not retry with another replica if a node says that it has none.
+        for node in self._nodes.list_replica_nodes(group, leader_first=True):
+            for _ in range(_POLLS_MAX):
+                if not await has_no_replica(node):
                     break
-                except _NotStartedError:
-                    if not remaining:
-                        raise errors.NoLeaderError(f"shard {group} has not started") from None
-                    await asyncio.sleep(_POLL_S)
+                await asyncio.sleep(_POLL_S)
+        await self._nodes.call_with_retries(group, read)
 
     async def finish(self) -> None:
         """End the restore, so that gateways accept mail. Raises MailraftError."""

@@ -172,9 +172,13 @@ class ClusterRestore:
         self._add_totals(sources, sources if is_planned else [each.source for each, _ in pending])
         if pending or is_planned:
             self._result.notes.append(await self._describe_uid_validity(history))
+        if self._client.attempt:
+            # An earlier run may have been killed just after it had installed one of these.
+            for shard in current.map.shards:
+                if shard.id not in current.map.restore.pending_shards:
+                    await self._client.wait_until_running(shard.id)
         await self._restore_shards(sources, [] if self._options.dry_run else pending, history)
         if self._client.attempt:
-            await self._client.wait_for_leaders()
             await self._client.finish()
         return self._result
 

@@ -107,6 +107,7 @@ async def install_shard(
     )
     await client.install(pending, begin, _encode_frames(families, on_progress))
     await client.record_installed(pending.id)
+    await client.wait_until_running(pending.id)
 
 
 def _iter_state_rows(shard: RestoredShard, applied: AppliedPosition) -> Iterator[Row]:
