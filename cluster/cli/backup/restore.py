@@ -316,10 +316,8 @@ async def restore_cluster(
     Example: mailraft restore cluster --store /srv/backup
     """
     from mailraft.cluster.backup.restoring import restore
-    from mailraft.cluster.backup.restoring.cluster_restore import (
-        ClusterRestore,
-        ClusterRestoreOptions,
-    )
+    from mailraft.cluster.backup.restoring.cluster_options import ClusterRestoreOptions
+    from mailraft.cluster.backup.restoring.cluster_restore import ClusterRestore
     from mailraft.cluster.backup.restoring.shard_survey import BackupReader
     from mailraft.cluster.cli.describe import format_duration, format_size
     from mailraft.cluster.ops.revocations import RevocationRestoreResult
