@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Collection
+from contextlib import closing
 from dataclasses import replace
 from functools import partial
 
@@ -248,18 +249,18 @@ class BackupInstallation:
         self, part: ShardPart, pending: cluster_pb2.Shard, history: NewHistory, bar: ProgressBar
     ) -> None:
         async with self._reader.open_surveyed(part.source, part.slots[0]) as shard:
-            original = shard_install.PinnedShard(shard, part.slots)
-            await shard_install.install_shard(
-                self._client,
-                self._reader.store,
-                shard,
-                part,
-                pending=pending,
-                history=history,
-                on_progress=bar.advance,
-            )
-            if self._needs_completion(part.source):
-                await self._complete(original)
+            with closing(shard_install.PinnedShard(shard, part.slots)) as original:
+                await shard_install.install_shard(
+                    self._client,
+                    self._reader.store,
+                    shard,
+                    part,
+                    pending=pending,
+                    history=history,
+                    on_progress=bar.advance,
+                )
+                if self._needs_completion(part.source):
+                    await self._complete(original)
 
     def _needs_completion(self, source: SurveyedShard) -> bool:
         moves_bodies = self._options.cold_pack_bytes and not self._options.dry_run
@@ -268,7 +269,8 @@ class BackupInstallation:
     async def _complete_installed(self, source: SurveyedShard, slots: Collection[int]) -> None:
         """Complete slots that an earlier run has installed, or that a dry run would install."""
         async with self._reader.open_surveyed(source, min(slots)) as shard:
-            await self._complete(shard_install.PinnedShard(shard, slots))
+            shard.assigned = slots
+            await self._complete(shard)
 
     async def _complete(self, original: ShardState) -> None:
         """Deal with the queued mail and the cold bodies of an installed shard."""

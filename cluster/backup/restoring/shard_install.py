@@ -5,7 +5,8 @@ That is the queued mail, which is sent only on request, and the place of the col
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable, Iterator
+from collections.abc import Callable, Collection, Generator, Iterable, Iterator
+from contextlib import closing
 from dataclasses import replace
 
 import google_crc32c
@@ -57,11 +58,16 @@ class PinnedShard(ShardState):
 
     def __init__(self, shard: RestoredShard, slots: Collection[int]) -> None:
         super().__init__(shard.group, slots)
-        self._view = shard.pin()
+        self._view: View | None = shard.pin()
         self._history = shard.history
+
+    def close(self) -> None:
+        """Release the rows. RocksDB would otherwise write to its directory while it is deleted."""
+        self._view = None
 
     @property
     def view(self) -> View:
+        assert self._view is not None, "the shard is closed"
         return self._view
 
     @property
@@ -101,11 +107,9 @@ async def install_shard(
         digest=applied.digest,
         size_bytes=part.size_bytes,
     )
-    families = (
-        (STATE_FAMILY, _iter_state_rows(shard, applied)),
-        (BODY_FAMILY, iter_body_rows(store, shard, lambda _: None)),
-    )
-    await client.install(pending, begin, _encode_frames(families, on_progress))
+    # An open scan would keep the temporary engine running, too.
+    with closing(_encode_frames(store, shard, applied, on_progress)) as frames:
+        await client.install(pending, begin, frames)
     await client.record_installed(pending.id)
     await client.wait_until_running(pending.id)
 
@@ -120,9 +124,16 @@ def _iter_state_rows(shard: RestoredShard, applied: AppliedPosition) -> Iterator
 
 
 def _encode_frames(
-    families: Iterable[tuple[int, Iterable[Row]]], on_progress: Callable[[int], None]
-) -> Iterator[bytes]:
+    store: BackupStore,
+    shard: RestoredShard,
+    applied: AppliedPosition,
+    on_progress: Callable[[int], None],
+) -> Generator[bytes, None, None]:
     """Yield the serialized packs of a snapshot, and then its end."""
+    families = (
+        (STATE_FAMILY, _iter_state_rows(shard, applied)),
+        (BODY_FAMILY, iter_body_rows(store, shard, lambda _: None)),
+    )
     end = snapshot_pb2.SnapshotEnd()
     for family, rows in families:
         for batch in _batch_rows(rows):
