@@ -445,6 +445,7 @@ GATED: Mapping[str, int] = MappingProxyType(
 # This table lists the additions that need no feature level, each with the reason.
 UNGATED: Mapping[str, str] = MappingProxyType(
     {
+        "mailraft.v1.WriteOptions.on_behalf_of": "only the deletion log uses it",
         "mailraft.internal.v1.Hello.feature_level": "older nodes ignore it",
         "mailraft.internal.v1.Hello.from_address": "older nodes ignore it",
         "mailraft.internal.v1.Hello.registration_id": "older nodes ignore it",

@@ -77,12 +77,14 @@ async def copy_settings(
         set_disabled = client.disable_account if source.disabled else client.enable_account
         await set_disabled(new, if_in_state=copy_state)
     mark = CopyMark(source.account_id, source.incarnation, is_complete=True)
+    # The deletion log would show an unchanged value as a change of the account's retention.
+    has_new_window = source.undelete_window_ms != copy.undelete_window_ms
     await client.update_account(
         new,
         max_bytes=source.quota.max_bytes,
         max_messages=source.quota.max_messages,
         attributes=without_marks(source.attributes) | mark.to_attribute(),
         keep_reserved_attributes=False,
-        undelete_window_ms=source.undelete_window_ms,
+        undelete_window_ms=source.undelete_window_ms if has_new_window else None,
         if_in_state=copy_state,
     )

@@ -35,6 +35,9 @@ async def cancel_submission(
     if not await access.has_send_as():
         raise errors.RightsMissingError("the principal lacks send_as in this account")
     options = await access.build_write_options(request.write_options)
+    if access.delegate is not None:
+        # A principal would limit the write to the user's rights, of which send_as must suffice.
+        options.on_behalf_of = access.delegate.account_id
     attempt = partial(_cancel, access, request, options)
     return await retry_on_conflict("the submission", attempt)
 

@@ -11,18 +11,24 @@ A record names messages only by their IDs or UIDs. These commands have no record
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from typing import Any
 
 from mailraft.internal.v1 import command_pb2, meta_pb2, record_pb2
+from mailraft.node.audit import lines
 from mailraft.node.common.interfaces import View
 from mailraft.node.engine import keys
 from mailraft.node.engine.errors import FileDamagedError
 from mailraft.node.mailstore.accounts.account_change import account_key_prefix
 from mailraft.v1 import common_pb2
 from mailraft.wire import expiry, limits, tokens
+from mailraft.wire.reserved_attributes import RENAME_SOURCE
 
 LISTED_MAX = 10  # A record lists at most this many message IDs or ranges of UIDs.
 RETENTION_SETTINGS = frozenset({"undelete_window_ms", "purge_when_full", *expiry.SETTINGS.values()})
+
+RENAME = "rename"
+RESTORE_CLUSTER = "restore_cluster"
 
 Fields = dict[str, object]
 
@@ -41,6 +47,23 @@ def add_outcome(fields: Fields, reply: object) -> bool:
     if kind == "expunged":
         return _add_expunged(fields, reply.expunged)
     return True
+
+
+def describe_new_name(fields: Fields) -> Fields | None:
+    """Return the record for the new name, if `fields` describes the deletion that ends a rename."""
+    if "renamed_to" not in fields:
+        return None
+    return {
+        "account": fields["renamed_to"],
+        "action": RENAME,
+        "former_name": fields["account"],
+    }
+
+
+def compute_restore_time_ms(restore_epoch: int, created_ms: int) -> int:
+    """Return when an account or its predecessor was restored from another cluster, or 0."""
+    # The epoch is the time of the restore in seconds, and the next account with the ID inherits it.
+    return min(created_ms, (restore_epoch + 1) * 1000) if restore_epoch else 0
 
 
 def _add_expunged(fields: Fields, outcome: command_pb2.ExpungeOutcome) -> bool:
@@ -82,11 +105,35 @@ def _describe_mailbox_deletion(action: command_pb2.DeleteMailbox, view: View) ->
 
 def _describe_account_deletion(action: command_pb2.DeleteAccount, view: View) -> Fields:
     fields: Fields = {"account": action.account_id, "action": "delete_account"}
-    if stored := _read(view, keys.account_record(account_key_prefix(action.account_id))):
-        fields["messages"] = record_pb2.AccountRecord.FromString(stored).used_messages
+    prefix = account_key_prefix(action.account_id)
+    if stored := _read(view, keys.account_record(prefix)):
+        account = record_pb2.AccountRecord.FromString(stored)
+        fields["messages"] = account.used_messages
+        with suppress(FileDamagedError):  # A reader then assumes that the account may be very old.
+            fields.update(_describe_origin(account, view.get(keys.tombstone(prefix))))
+        is_renamed = any(each.key == RENAME_SOURCE for each in account.attributes)
+        if is_renamed and action.alias_target:
+            fields["renamed_to"] = action.alias_target[: limits.ACCOUNT_ID_MAX_BYTES]
     if action.alias_target:
         fields["alias_target"] = action.alias_target[: limits.ACCOUNT_ID_MAX_BYTES]
     return fields
+
+
+def _describe_origin(account: record_pb2.AccountRecord, tombstone: bytes | None) -> Fields:
+    """Return the times that tell how far back the logs must reach to have all of an account."""
+    times_ms = {
+        "created": account.created_ms,
+        "restored": compute_restore_time_ms(account.restore_epoch, account.created_ms),
+        "predecessor_deleted": record_pb2.AccountTombstone.FromString(tombstone or b"").deleted_ms,
+    }
+    return {name: lines.format_time(time_ms) for name, time_ms in times_ms.items() if time_ms}
+
+
+def _describe_restore(action: meta_pb2.RestoreStep, _: View) -> Fields | None:
+    if not action.HasField("begin"):
+        return None
+    source = action.begin.source_cluster_id
+    return {"account": lines.ALL_ACCOUNTS, "action": RESTORE_CLUSTER, "source_cluster": source}
 
 
 def _describe_mailbox_creation(action: command_pb2.CreateMailbox, view: View) -> Fields | None:
@@ -157,6 +204,7 @@ def _describe_purge(action: command_pb2.PurgeExpunged, _: View) -> Fields:
 # state before it, and returns None if this action needs no record.
 DESCRIBERS: Mapping[str, Callable[[Any, View], Fields | None]] = {
     "append": _describe_append,
+    "change_restore": _describe_restore,
     "change_settings": _describe_settings,
     "create_account": _describe_account_creation,
     "create_mailbox": _describe_mailbox_creation,

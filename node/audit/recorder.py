@@ -29,10 +29,20 @@ def observe_command(
     fields = None if describe is None else describe(getattr(command, name), view)
     if fields is None:
         return None
-    fields.update(call_origin.describe())
+    origin = call_origin.describe()
     if command.request_id:
-        fields["request_id"] = command.request_id.hex()
-    return partial(_record, writer, fields)
+        origin["request_id"] = command.request_id.hex()
+    records = [each | origin for each in (fields, actions.describe_new_name(fields)) if each]
+    return partial(_record_all, writer, records)
+
+
+def _record_all(
+    writer: DeletionLogWriter,
+    records: list[actions.Fields],
+    outcome: CommitResult | errors.MailraftError,
+) -> None:
+    for fields in records:
+        _record(writer, fields, outcome)
 
 
 def _record(

@@ -67,6 +67,7 @@ class DeletionLogWriter:
         self._has_crashed: bool | None = None  # This is None until the markers have been read.
         self._max_bytes = max_bytes
         self._wall_ms = wall_ms
+        self._started_ms = wall_ms()
         self._on_drop = on_drop
         self._queues: dict[FileSeries, deque[bytes]] = {self.main: deque(), self.bulk: deque()}
         self._wakeup = asyncio.Event()
@@ -182,7 +183,9 @@ class DeletionLogWriter:
             written_ms = min(self._find_last_write_ms(), now_ms)
             line = LogGap(lines.ALL_ACCOUNTS, CRASHED, written_ms, now_ms).to_line(now_ms)
         else:
-            line = lines.encode(now_ms, {"account": lines.ALL_ACCOUNTS, "action": lines.START})
+            # Records have been queued or counted since then, so the log covers that time too.
+            start = {"account": lines.ALL_ACCOUNTS, "action": lines.START}
+            line = lines.encode(self._started_ms, start)
         self._write(self.main, [line])
         self._is_open = True
 

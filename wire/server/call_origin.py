@@ -90,3 +90,5 @@ def _add_user(
         fields["actor"] = actor[:_NAME_MAX_CHARS]
     if options.HasField("principal"):
         fields["principal"] = options.principal.account_id[:_NAME_MAX_CHARS]
+    elif options.on_behalf_of:
+        fields["principal"] = options.on_behalf_of[:_NAME_MAX_CHARS]

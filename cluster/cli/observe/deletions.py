@@ -55,9 +55,10 @@ async def deletions(
 ) -> None:
     """Show who has deleted an account's mail or changed its retention.
 
-    The command reads the deletion logs of all nodes, and prints how far back each one reaches. It
-    exits with status 3 if the answer may be incomplete: a node could not be read, a log lacks a
-    part of the period, or there are more records than the limit.
+    The command reads the deletion logs of all nodes, also under the account's former names, and
+    prints how far back each one reaches. It exits with status 3 if the answer may be incomplete: a
+    node could not be read, a log lacks a part of the period, or there are more records than the
+    limit. Without --since, the period begins with the creation of the account.
 
     Example: mailraft audit deletions alice --since 7d
     """
@@ -73,8 +74,9 @@ async def deletions(
     if until is not None:
         request.until_ms = max(1, until)
     cluster_map = await session.operator.map()
-    jobs = await _list_jobs(session, cluster_map) if since is not None else []
-    report = await find_deletions(cluster_map, session.node_credentials, request, jobs)
+    jobs = await _list_jobs(session, cluster_map)
+    credentials = session.node_credentials
+    report = await find_deletions(cluster_map, credentials, request, session.client, jobs)
     if session.output is Output.JSON:
         emit_json({"account": account, "complete": report.is_complete, **asdict(report)})
     else:
@@ -99,7 +101,9 @@ async def _list_jobs(session: CommandSession, cluster_map: ClusterMap) -> list[J
 
 def _print_report(session: CommandSession, account: str, report: DeletionLogReport) -> None:
     if report.records:
-        session.print_table(_HEADERS, [_format_record(each) for each in report.records])
+        session.print_table(_HEADERS, [_format_record(each, account) for each in report.records])
+    if report.former_names:
+        print_text(f"The search included the former names: {', '.join(report.former_names)}")
     if not any(each["account"] for each in report.records):
         print_text(
             f"The logs have no record of an account with the exact ID {account} in this period. "
@@ -112,6 +116,7 @@ def _print_report(session: CommandSession, account: str, report: DeletionLogRepo
 
 def _list_warnings(report: DeletionLogReport) -> list[str]:
     warnings = [f"node {log.node}: {problem}" for log in report.logs for problem in log.problems]
+    warnings += report.problems
     if report.has_more and report.records:
         warnings.append(f"there are older records: add --until {report.records[0]['time']}")
     if not report.is_complete:
@@ -119,7 +124,7 @@ def _list_warnings(report: DeletionLogReport) -> list[str]:
     return warnings
 
 
-def _format_record(record: dict[str, Any]) -> tuple[object, ...]:
+def _format_record(record: dict[str, Any], account: str) -> tuple[object, ...]:
     user = record.get("user", "")
     if "master" in record:
         user = f"{record['master']} as {user}"
@@ -132,23 +137,26 @@ def _format_record(record: dict[str, Any]) -> tuple[object, ...]:
         record.get("caller", "(no TLS)" if "peer" in record else "(automatic)"),
         user or "-",
         session or "-",
-        _format_details(record),
+        _format_details(record, account),
     )
 
 
-def _format_details(record: dict[str, Any]) -> str:
+def _format_details(record: dict[str, Any], account: str) -> str:
     details = []
     if record["outcome"] != "done":
         details.append(f"outcome={record['outcome']}")
     if not record["account"]:
         details.append("for all accounts:")
+    elif record["account"] != account:
+        details.append(f"account={record['account']}")
     details += [f"{name}={value}" for name, value in record.get("retention", {}).items()]
     if "uids" in record:
         details.append(f"uids={record['uids']}")
     elif record.get("ids"):
         details.append(f"ids={','.join(record['ids'])}")
-    if "alias_target" in record:
-        details.append(f"alias_target={record['alias_target']}")
+    for name in ("alias_target", "former_name", "source_cluster"):
+        if name in record:
+            details.append(f"{name}={record[name]}")
     # No certificate proves these names, so they stay out of the column of the user.
     for name in ("principal", "actor"):
         if name in record and record[name] != record.get("user"):

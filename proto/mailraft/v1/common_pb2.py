@@ -24,45 +24,45 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x18mailraft/v1/common.proto\x12\x0bmailraft.v1\"\xec\x01\n\x0bReadOptions\x12-\n\x0b\x63onsistency\x18\x01 \x01(\x0e\x32\x18.mailraft.v1.Consistency\x12\x10\n\x08replicas\x18\x02 \x01(\r\x12\x11\n\tmin_state\x18\x03 \x01(\t\x12\x18\n\x10max_staleness_ms\x18\x04 \x01(\r\x12\x17\n\x0frequire_replica\x18\x05 \x01(\x04\x12\x13\n\x0bincarnation\x18\x06 \x01(\t\x12\x16\n\x0e\x64\x65\x66\x65r_fallback\x18\x07 \x01(\x08\x12)\n\tprincipal\x18\x08 \x01(\x0b\x32\x16.mailraft.v1.Principal\"\xd3\x01\n\x0cWriteOptions\x12\"\n\x03\x61\x63k\x18\x01 \x01(\x0e\x32\x15.mailraft.v1.AckLevel\x12\x10\n\x08replicas\x18\x02 \x01(\r\x12\x13\n\x0bif_in_state\x18\x03 \x01(\t\x12\x13\n\x0bincarnation\x18\x04 \x01(\t\x12)\n\tprincipal\x18\x05 \x01(\x0b\x32\x16.mailraft.v1.Principal\x12\r\n\x05\x61\x63tor\x18\x06 \x01(\t\x12)\n\x07session\x18\x07 \x01(\x0b\x32\x18.mailraft.v1.UserSession\"I\n\x0bUserSession\x12\x10\n\x08protocol\x18\x01 \x01(\t\x12\n\n\x02id\x18\x02 \x01(\t\x12\x0c\n\x04user\x18\x03 \x01(\t\x12\x0e\n\x06master\x18\x04 \x01(\t\"Z\n\tPrincipal\x12\x12\n\naccount_id\x18\x01 \x01(\t\x12\x13\n\x0bincarnation\x18\x02 \x01(\t\x12$\n\x06groups\x18\x03 \x03(\x0b\x32\x14.mailraft.v1.Grantee\"T\n\x07Grantee\x12&\n\x04kind\x18\x01 \x01(\x0e\x32\x18.mailraft.v1.GranteeKind\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\x13\n\x0bincarnation\x18\x03 \x01(\t\"\x86\x03\n\x06Served\x12\x33\n\x11\x63onsistency_asked\x18\x01 \x01(\x0e\x32\x18.mailraft.v1.Consistency\x12\x31\n\x0f\x63onsistency_met\x18\x02 \x01(\x0e\x32\x18.mailraft.v1.Consistency\x12(\n\tack_asked\x18\x03 \x01(\x0e\x32\x15.mailraft.v1.AckLevel\x12&\n\x07\x61\x63k_met\x18\x04 \x01(\x0e\x32\x15.mailraft.v1.AckLevel\x12(\n\tlevel_met\x18\x05 \x01(\x0e\x32\x15.mailraft.v1.LevelMet\x12\x11\n\tcommitted\x18\x06 \x01(\x08\x12\r\n\x05shard\x18\x07 \x01(\r\x12\x12\n\nreplica_id\x18\x08 \x01(\x04\x12\x0c\n\x04node\x18\t \x01(\t\x12\r\n\x05index\x18\n \x01(\x04\x12\x0e\n\x06\x61ge_ms\x18\x0b \x01(\x04\x12\x10\n\x08\x63omplete\x18\x0c \x01(\x08\x12\x10\n\x08replicas\x18\r \x01(\r\x12\x11\n\tmap_epoch\x18\x0e \x01(\x04\"B\n\x06UidSet\x12\x12\n\nmailbox_id\x18\x01 \x01(\t\x12\x14\n\x0cuid_validity\x18\x02 \x01(\r\x12\x0e\n\x06ranges\x18\x03 \x03(\r\"\x19\n\nMessageIds\x12\x0b\n\x03ids\x18\x01 \x03(\t\"\x9c\x01\n\x0fMessageSelector\x12&\n\x03ids\x18\x01 \x01(\x0b\x32\x17.mailraft.v1.MessageIdsH\x00\x12&\n\x07uid_set\x18\x02 \x01(\x0b\x32\x13.mailraft.v1.UidSetH\x00\x12-\n\x06thread\x18\x03 \x01(\x0b\x32\x1b.mailraft.v1.ThreadSelectorH\x00\x42\n\n\x08selector\"\\\n\x0eThreadSelector\x12\x11\n\tthread_id\x18\x01 \x01(\t\x12\'\n\x05trash\x18\x02 \x01(\x0e\x32\x18.mailraft.v1.TrashFilter\x12\x0e\n\x06\x63ursor\x18\x03 \x01(\t*\xc0\x01\n\x0b\x43onsistency\x12\x1b\n\x17\x43ONSISTENCY_UNSPECIFIED\x10\x00\x12\x1c\n\x18\x43ONSISTENCY_LINEARIZABLE\x10\x01\x12\x16\n\x12\x43ONSISTENCY_QUORUM\x10\x02\x12\x17\n\x13\x43ONSISTENCY_SESSION\x10\x03\x12\x17\n\x13\x43ONSISTENCY_BOUNDED\x10\x04\x12\x15\n\x11\x43ONSISTENCY_LOCAL\x10\x05\x12\x15\n\x11\x43ONSISTENCY_LEASE\x10\x06*\x97\x01\n\x08\x41\x63kLevel\x12\x19\n\x15\x41\x43K_LEVEL_UNSPECIFIED\x10\x00\x12\x16\n\x12\x41\x43K_LEVEL_ACCEPTED\x10\x01\x12\x14\n\x10\x41\x43K_LEVEL_QUORUM\x10\x02\x12\x16\n\x12\x41\x43K_LEVEL_REPLICAS\x10\x03\x12\x17\n\x13\x41\x43K_LEVEL_EACH_ZONE\x10\x04\x12\x11\n\rACK_LEVEL_ALL\x10\x05*a\n\x08LevelMet\x12\x19\n\x15LEVEL_MET_UNSPECIFIED\x10\x00\x12\x11\n\rLEVEL_MET_YES\x10\x01\x12\x10\n\x0cLEVEL_MET_NO\x10\x02\x12\x15\n\x11LEVEL_MET_UNKNOWN\x10\x03*v\n\x0bGranteeKind\x12\x1c\n\x18GRANTEE_KIND_UNSPECIFIED\x10\x00\x12\x18\n\x14GRANTEE_KIND_ACCOUNT\x10\x01\x12\x16\n\x12GRANTEE_KIND_GROUP\x10\x02\x12\x17\n\x13GRANTEE_KIND_ANYONE\x10\x03*\xf3\x02\n\x0bMailboxRole\x12\x1c\n\x18MAILBOX_ROLE_UNSPECIFIED\x10\x00\x12\x16\n\x12MAILBOX_ROLE_INBOX\x10\x01\x12\x14\n\x10MAILBOX_ROLE_ALL\x10\x02\x12\x18\n\x14MAILBOX_ROLE_ARCHIVE\x10\x03\x12\x17\n\x13MAILBOX_ROLE_DRAFTS\x10\x04\x12\x18\n\x14MAILBOX_ROLE_FLAGGED\x10\x05\x12\x1a\n\x16MAILBOX_ROLE_IMPORTANT\x10\x06\x12\x15\n\x11MAILBOX_ROLE_JUNK\x10\x07\x12\x15\n\x11MAILBOX_ROLE_SENT\x10\x08\x12\x16\n\x12MAILBOX_ROLE_TRASH\x10\t\x12\x1b\n\x17MAILBOX_ROLE_SUBSCRIBED\x10\n\x12\x16\n\x12MAILBOX_ROLE_MEMOS\x10\x0b\x12\x1a\n\x16MAILBOX_ROLE_SCHEDULED\x10\x0c\x12\x18\n\x14MAILBOX_ROLE_SNOOZED\x10\r*\xc2\x01\n\nObjectType\x12\x1b\n\x17OBJECT_TYPE_UNSPECIFIED\x10\x00\x12\x17\n\x13OBJECT_TYPE_ACCOUNT\x10\x01\x12\x17\n\x13OBJECT_TYPE_MAILBOX\x10\x02\x12\x17\n\x13OBJECT_TYPE_MESSAGE\x10\x03\x12\x16\n\x12OBJECT_TYPE_THREAD\x10\x04\x12\x18\n\x14OBJECT_TYPE_DOCUMENT\x10\x05\x12\x1a\n\x16OBJECT_TYPE_SUBMISSION\x10\x06*\\\n\x0bTrashFilter\x12\x1c\n\x18TRASH_FILTER_UNSPECIFIED\x10\x00\x12\x15\n\x11TRASH_FILTER_ONLY\x10\x01\x12\x18\n\x14TRASH_FILTER_INCLUDE\x10\x02\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x18mailraft/v1/common.proto\x12\x0bmailraft.v1\"\xec\x01\n\x0bReadOptions\x12-\n\x0b\x63onsistency\x18\x01 \x01(\x0e\x32\x18.mailraft.v1.Consistency\x12\x10\n\x08replicas\x18\x02 \x01(\r\x12\x11\n\tmin_state\x18\x03 \x01(\t\x12\x18\n\x10max_staleness_ms\x18\x04 \x01(\r\x12\x17\n\x0frequire_replica\x18\x05 \x01(\x04\x12\x13\n\x0bincarnation\x18\x06 \x01(\t\x12\x16\n\x0e\x64\x65\x66\x65r_fallback\x18\x07 \x01(\x08\x12)\n\tprincipal\x18\x08 \x01(\x0b\x32\x16.mailraft.v1.Principal\"\xe9\x01\n\x0cWriteOptions\x12\"\n\x03\x61\x63k\x18\x01 \x01(\x0e\x32\x15.mailraft.v1.AckLevel\x12\x10\n\x08replicas\x18\x02 \x01(\r\x12\x13\n\x0bif_in_state\x18\x03 \x01(\t\x12\x13\n\x0bincarnation\x18\x04 \x01(\t\x12)\n\tprincipal\x18\x05 \x01(\x0b\x32\x16.mailraft.v1.Principal\x12\r\n\x05\x61\x63tor\x18\x06 \x01(\t\x12)\n\x07session\x18\x07 \x01(\x0b\x32\x18.mailraft.v1.UserSession\x12\x14\n\x0con_behalf_of\x18\x08 \x01(\t\"I\n\x0bUserSession\x12\x10\n\x08protocol\x18\x01 \x01(\t\x12\n\n\x02id\x18\x02 \x01(\t\x12\x0c\n\x04user\x18\x03 \x01(\t\x12\x0e\n\x06master\x18\x04 \x01(\t\"Z\n\tPrincipal\x12\x12\n\naccount_id\x18\x01 \x01(\t\x12\x13\n\x0bincarnation\x18\x02 \x01(\t\x12$\n\x06groups\x18\x03 \x03(\x0b\x32\x14.mailraft.v1.Grantee\"T\n\x07Grantee\x12&\n\x04kind\x18\x01 \x01(\x0e\x32\x18.mailraft.v1.GranteeKind\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\x13\n\x0bincarnation\x18\x03 \x01(\t\"\x86\x03\n\x06Served\x12\x33\n\x11\x63onsistency_asked\x18\x01 \x01(\x0e\x32\x18.mailraft.v1.Consistency\x12\x31\n\x0f\x63onsistency_met\x18\x02 \x01(\x0e\x32\x18.mailraft.v1.Consistency\x12(\n\tack_asked\x18\x03 \x01(\x0e\x32\x15.mailraft.v1.AckLevel\x12&\n\x07\x61\x63k_met\x18\x04 \x01(\x0e\x32\x15.mailraft.v1.AckLevel\x12(\n\tlevel_met\x18\x05 \x01(\x0e\x32\x15.mailraft.v1.LevelMet\x12\x11\n\tcommitted\x18\x06 \x01(\x08\x12\r\n\x05shard\x18\x07 \x01(\r\x12\x12\n\nreplica_id\x18\x08 \x01(\x04\x12\x0c\n\x04node\x18\t \x01(\t\x12\r\n\x05index\x18\n \x01(\x04\x12\x0e\n\x06\x61ge_ms\x18\x0b \x01(\x04\x12\x10\n\x08\x63omplete\x18\x0c \x01(\x08\x12\x10\n\x08replicas\x18\r \x01(\r\x12\x11\n\tmap_epoch\x18\x0e \x01(\x04\"B\n\x06UidSet\x12\x12\n\nmailbox_id\x18\x01 \x01(\t\x12\x14\n\x0cuid_validity\x18\x02 \x01(\r\x12\x0e\n\x06ranges\x18\x03 \x03(\r\"\x19\n\nMessageIds\x12\x0b\n\x03ids\x18\x01 \x03(\t\"\x9c\x01\n\x0fMessageSelector\x12&\n\x03ids\x18\x01 \x01(\x0b\x32\x17.mailraft.v1.MessageIdsH\x00\x12&\n\x07uid_set\x18\x02 \x01(\x0b\x32\x13.mailraft.v1.UidSetH\x00\x12-\n\x06thread\x18\x03 \x01(\x0b\x32\x1b.mailraft.v1.ThreadSelectorH\x00\x42\n\n\x08selector\"\\\n\x0eThreadSelector\x12\x11\n\tthread_id\x18\x01 \x01(\t\x12\'\n\x05trash\x18\x02 \x01(\x0e\x32\x18.mailraft.v1.TrashFilter\x12\x0e\n\x06\x63ursor\x18\x03 \x01(\t*\xc0\x01\n\x0b\x43onsistency\x12\x1b\n\x17\x43ONSISTENCY_UNSPECIFIED\x10\x00\x12\x1c\n\x18\x43ONSISTENCY_LINEARIZABLE\x10\x01\x12\x16\n\x12\x43ONSISTENCY_QUORUM\x10\x02\x12\x17\n\x13\x43ONSISTENCY_SESSION\x10\x03\x12\x17\n\x13\x43ONSISTENCY_BOUNDED\x10\x04\x12\x15\n\x11\x43ONSISTENCY_LOCAL\x10\x05\x12\x15\n\x11\x43ONSISTENCY_LEASE\x10\x06*\x97\x01\n\x08\x41\x63kLevel\x12\x19\n\x15\x41\x43K_LEVEL_UNSPECIFIED\x10\x00\x12\x16\n\x12\x41\x43K_LEVEL_ACCEPTED\x10\x01\x12\x14\n\x10\x41\x43K_LEVEL_QUORUM\x10\x02\x12\x16\n\x12\x41\x43K_LEVEL_REPLICAS\x10\x03\x12\x17\n\x13\x41\x43K_LEVEL_EACH_ZONE\x10\x04\x12\x11\n\rACK_LEVEL_ALL\x10\x05*a\n\x08LevelMet\x12\x19\n\x15LEVEL_MET_UNSPECIFIED\x10\x00\x12\x11\n\rLEVEL_MET_YES\x10\x01\x12\x10\n\x0cLEVEL_MET_NO\x10\x02\x12\x15\n\x11LEVEL_MET_UNKNOWN\x10\x03*v\n\x0bGranteeKind\x12\x1c\n\x18GRANTEE_KIND_UNSPECIFIED\x10\x00\x12\x18\n\x14GRANTEE_KIND_ACCOUNT\x10\x01\x12\x16\n\x12GRANTEE_KIND_GROUP\x10\x02\x12\x17\n\x13GRANTEE_KIND_ANYONE\x10\x03*\xf3\x02\n\x0bMailboxRole\x12\x1c\n\x18MAILBOX_ROLE_UNSPECIFIED\x10\x00\x12\x16\n\x12MAILBOX_ROLE_INBOX\x10\x01\x12\x14\n\x10MAILBOX_ROLE_ALL\x10\x02\x12\x18\n\x14MAILBOX_ROLE_ARCHIVE\x10\x03\x12\x17\n\x13MAILBOX_ROLE_DRAFTS\x10\x04\x12\x18\n\x14MAILBOX_ROLE_FLAGGED\x10\x05\x12\x1a\n\x16MAILBOX_ROLE_IMPORTANT\x10\x06\x12\x15\n\x11MAILBOX_ROLE_JUNK\x10\x07\x12\x15\n\x11MAILBOX_ROLE_SENT\x10\x08\x12\x16\n\x12MAILBOX_ROLE_TRASH\x10\t\x12\x1b\n\x17MAILBOX_ROLE_SUBSCRIBED\x10\n\x12\x16\n\x12MAILBOX_ROLE_MEMOS\x10\x0b\x12\x1a\n\x16MAILBOX_ROLE_SCHEDULED\x10\x0c\x12\x18\n\x14MAILBOX_ROLE_SNOOZED\x10\r*\xc2\x01\n\nObjectType\x12\x1b\n\x17OBJECT_TYPE_UNSPECIFIED\x10\x00\x12\x17\n\x13OBJECT_TYPE_ACCOUNT\x10\x01\x12\x17\n\x13OBJECT_TYPE_MAILBOX\x10\x02\x12\x17\n\x13OBJECT_TYPE_MESSAGE\x10\x03\x12\x16\n\x12OBJECT_TYPE_THREAD\x10\x04\x12\x18\n\x14OBJECT_TYPE_DOCUMENT\x10\x05\x12\x1a\n\x16OBJECT_TYPE_SUBMISSION\x10\x06*\\\n\x0bTrashFilter\x12\x1c\n\x18TRASH_FILTER_UNSPECIFIED\x10\x00\x12\x15\n\x11TRASH_FILTER_ONLY\x10\x01\x12\x18\n\x14TRASH_FILTER_INCLUDE\x10\x02\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'mailraft.v1.common_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
-  _globals['_CONSISTENCY']._serialized_start=1489
-  _globals['_CONSISTENCY']._serialized_end=1681
-  _globals['_ACKLEVEL']._serialized_start=1684
-  _globals['_ACKLEVEL']._serialized_end=1835
-  _globals['_LEVELMET']._serialized_start=1837
-  _globals['_LEVELMET']._serialized_end=1934
-  _globals['_GRANTEEKIND']._serialized_start=1936
-  _globals['_GRANTEEKIND']._serialized_end=2054
-  _globals['_MAILBOXROLE']._serialized_start=2057
-  _globals['_MAILBOXROLE']._serialized_end=2428
-  _globals['_OBJECTTYPE']._serialized_start=2431
-  _globals['_OBJECTTYPE']._serialized_end=2625
-  _globals['_TRASHFILTER']._serialized_start=2627
-  _globals['_TRASHFILTER']._serialized_end=2719
+  _globals['_CONSISTENCY']._serialized_start=1511
+  _globals['_CONSISTENCY']._serialized_end=1703
+  _globals['_ACKLEVEL']._serialized_start=1706
+  _globals['_ACKLEVEL']._serialized_end=1857
+  _globals['_LEVELMET']._serialized_start=1859
+  _globals['_LEVELMET']._serialized_end=1956
+  _globals['_GRANTEEKIND']._serialized_start=1958
+  _globals['_GRANTEEKIND']._serialized_end=2076
+  _globals['_MAILBOXROLE']._serialized_start=2079
+  _globals['_MAILBOXROLE']._serialized_end=2450
+  _globals['_OBJECTTYPE']._serialized_start=2453
+  _globals['_OBJECTTYPE']._serialized_end=2647
+  _globals['_TRASHFILTER']._serialized_start=2649
+  _globals['_TRASHFILTER']._serialized_end=2741
   _globals['_READOPTIONS']._serialized_start=42
   _globals['_READOPTIONS']._serialized_end=278
   _globals['_WRITEOPTIONS']._serialized_start=281
-  _globals['_WRITEOPTIONS']._serialized_end=492
-  _globals['_USERSESSION']._serialized_start=494
-  _globals['_USERSESSION']._serialized_end=567
-  _globals['_PRINCIPAL']._serialized_start=569
-  _globals['_PRINCIPAL']._serialized_end=659
-  _globals['_GRANTEE']._serialized_start=661
-  _globals['_GRANTEE']._serialized_end=745
-  _globals['_SERVED']._serialized_start=748
-  _globals['_SERVED']._serialized_end=1138
-  _globals['_UIDSET']._serialized_start=1140
-  _globals['_UIDSET']._serialized_end=1206
-  _globals['_MESSAGEIDS']._serialized_start=1208
-  _globals['_MESSAGEIDS']._serialized_end=1233
-  _globals['_MESSAGESELECTOR']._serialized_start=1236
-  _globals['_MESSAGESELECTOR']._serialized_end=1392
-  _globals['_THREADSELECTOR']._serialized_start=1394
-  _globals['_THREADSELECTOR']._serialized_end=1486
+  _globals['_WRITEOPTIONS']._serialized_end=514
+  _globals['_USERSESSION']._serialized_start=516
+  _globals['_USERSESSION']._serialized_end=589
+  _globals['_PRINCIPAL']._serialized_start=591
+  _globals['_PRINCIPAL']._serialized_end=681
+  _globals['_GRANTEE']._serialized_start=683
+  _globals['_GRANTEE']._serialized_end=767
+  _globals['_SERVED']._serialized_start=770
+  _globals['_SERVED']._serialized_end=1160
+  _globals['_UIDSET']._serialized_start=1162
+  _globals['_UIDSET']._serialized_end=1228
+  _globals['_MESSAGEIDS']._serialized_start=1230
+  _globals['_MESSAGEIDS']._serialized_end=1255
+  _globals['_MESSAGESELECTOR']._serialized_start=1258
+  _globals['_MESSAGESELECTOR']._serialized_end=1414
+  _globals['_THREADSELECTOR']._serialized_start=1416
+  _globals['_THREADSELECTOR']._serialized_end=1508
 # @@protoc_insertion_point(module_scope)

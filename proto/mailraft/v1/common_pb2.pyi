@@ -468,6 +468,7 @@ class WriteOptions(_message.Message):
     PRINCIPAL_FIELD_NUMBER: _builtins.int
     ACTOR_FIELD_NUMBER: _builtins.int
     SESSION_FIELD_NUMBER: _builtins.int
+    ON_BEHALF_OF_FIELD_NUMBER: _builtins.int
     ack: Global___AckLevel.ValueType
     replicas: _builtins.int
     """For REPLICAS: the number of voters, which must be at least a majority (the same as QUORUM). It
@@ -484,6 +485,11 @@ class WriteOptions(_message.Message):
     actor: _builtins.str
     """The person or token for which the caller makes this change. The audit log records its first 255
     characters. It grants and restricts nothing, and servers before 0.6.0 ignore it.
+    """
+    on_behalf_of: _builtins.str
+    """The account of the user whose request the caller carries out with its own rights. The deletion
+    log records it as the principal, unless `principal` is set. It grants and restricts nothing,
+    and servers before 1.1.0 ignore it.
     """
     @_builtins.property
     def principal(self) -> Global___Principal:
@@ -506,10 +512,11 @@ class WriteOptions(_message.Message):
         principal: Global___Principal | None = ...,
         actor: _builtins.str = ...,
         session: Global___UserSession | None = ...,
+        on_behalf_of: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["principal", b"principal", "session", b"session"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["ack", b"ack", "actor", b"actor", "if_in_state", b"if_in_state", "incarnation", b"incarnation", "principal", b"principal", "replicas", b"replicas", "session", b"session"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["ack", b"ack", "actor", b"actor", "if_in_state", b"if_in_state", "incarnation", b"incarnation", "on_behalf_of", b"on_behalf_of", "principal", b"principal", "replicas", b"replicas", "session", b"session"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -18,6 +18,7 @@ from mailraft.accounts.submissions.senders import SenderRules
 from mailraft.client import DeleteDocument, PutDocument, errors
 from mailraft.cluster.ops.certs import authority
 from mailraft.common.errors import ClusterError
+from mailraft.node.audit.writer import DeletionLogWriter
 from mailraft.v1 import common_pb2
 from mailraft.v1.rights_pb2 import Grant
 from mailraft.wire.server.access import Role
@@ -168,3 +169,16 @@ async def test_a_certificate_sends_only_from_its_domains(site: SendingSite) -> N
         with pytest.raises(errors.SenderNotAllowedError, match="scope"):
             await gateway.send(build_request(account_id=name, mail_from=address), scope)
         await gateway.send(build_request(account_id=name), scope)
+
+
+async def test_the_deletion_log_names_the_delegate_who_cancels(
+    site: SendingSite, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The Sent copy becomes a draft although the delegate has no right to expunge it."""
+    records = []
+    monkeypatch.setattr(DeletionLogWriter, "add", lambda _, fields, __: records.append(fields))
+    options = await grant(site, ANN, BOB, rights="lr", send_as=True)
+    for write_options in (options, None):
+        await site.cancel((await site.send()).id, write_options=write_options)
+    named = [(each["action"], each.get("principal")) for each in records]
+    assert named == [("replace", BOB), ("replace", None)]

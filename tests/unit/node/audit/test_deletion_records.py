@@ -62,7 +62,7 @@ async def read_report(site, name="admin", jobs=(), **fields):
     """Return alice's records as the holder of a certificate receives them."""
     credentials = Credentials(site.certs, name) if site.certs.exists() else Insecure()
     request = ListDeletionsRequest(**{"account_id": "alice", "limit": 100} | fields)
-    return await find_deletions(site.map, credentials, request, jobs)
+    return await find_deletions(site.map, credentials, request, site.mail, jobs)
 
 
 async def list_fields(site, *names):
@@ -265,10 +265,13 @@ async def test_a_restart_keeps_the_log_complete(site):
     await site.mail.expunge_messages("alice", site.ids[1:])
     await site.stop()
     await site.start()
+    site.mail = site.connect()
     report = await read_report(site)
     assert (len(report.records), report.is_complete) == (2, True)
     assert not (await read_report(site, limit=1)).is_complete
-    assert "reaches back only" in (await read_report(site, since_ms=1)).logs[0].problems[0]
+    assert (await read_report(site, since_ms=1)).is_complete  # The account is younger than the log.
+    unknown = await read_report(site, account_id="nobody", since_ms=1)
+    assert "reaches back only" in unknown.logs[0].problems[0]
     site.map.nodes.add(id=2, name="n2", state=cluster_pb2.NODE_STATE_REMOVED)
     assert "removed" in (await read_report(site)).logs[1].problems[0]
     later_ms = 2**42
@@ -277,6 +280,7 @@ async def test_a_restart_keeps_the_log_complete(site):
     assert not (await read_report(site, jobs=jobs, since_ms=later_ms)).is_complete
     assert not (await read_report(site, since_ms=later_ms + 1)).is_complete
     assert (await read_report(site, jobs=jobs, since_ms=later_ms + 1)).is_complete
+    assert (await read_report(site, jobs=[build_job(1, 5, node=2, finished_ms=6)])).is_complete
 
 
 def build_job(number, created_ms, node=0, finished_ms=0):
