@@ -14,6 +14,7 @@ from prometheus_client import REGISTRY, CollectorRegistry
 
 from mailraft.accounts.addresses.delimiter import RecipientDelimiter
 from mailraft.accounts.addresses.resolver import AddressResolver
+from mailraft.accounts.addresses.restore_gate import RestoreGate
 from mailraft.accounts.domains.cache import DomainCache
 from mailraft.accounts.domains.published import publish_settings
 from mailraft.accounts.domains.table import AddressOverrides
@@ -186,6 +187,7 @@ class Gateway:
             options.domains, options.recipient_delimiter, options.share_across_domains
         )
         self._domains = DomainCache(mail, overrides, lists_changes=True)
+        self._gate = RestoreGate(mail, self._domains)
         self._tasks: list[asyncio.Task[None]] = []
         self._learning: SpamLearning | None = None
         self._imap_server: ImapServer | None = None
@@ -214,7 +216,7 @@ class Gateway:
         self._admission = GatewayAdmission()
         self._spools = SpoolBudget(options.mails_max)  # LMTP and APPEND share one budget.
         self._filtering = options.filtering or FilterOptions(options.name)
-        self._queue = WorkQueue(mail, self._metrics, self._filtering.log_name)
+        self._queue = WorkQueue(mail, self._metrics, self._filtering.log_name, self._gate)
         self._queue.register(MOVE_KIND, PendingMoveHandler(mail), QueuePolicy())
         outgoing = options.outgoing or OutgoingPolicy(options.name)
         self._outbox = Outbox(self._queue, self._spools, outgoing, options.smtp_relay)
@@ -240,7 +242,7 @@ class Gateway:
             self._metrics,
             get_table=lambda: self._domains.table,
         )
-        addresses = create_resolver(self._client, self._domains, recipients)
+        addresses = create_resolver(self._client, self._domains, recipients, gate=self._gate)
         logins = LoginManager(
             self._client,
             addresses,
@@ -329,7 +331,12 @@ class Gateway:
             admission=self._admission,
         )
         list_delegates = partial(list_delegated_senders, self._client)
-        maps = SocketmapServer(addresses, list_delegates, admission=self._admission)
+        maps = SocketmapServer(
+            addresses,
+            list_delegates,
+            admission=self._admission,
+            has_external_users=any(each.knows_recipients for each in recipients.backends),
+        )
         self._outbox.sender_check.find_senders = partial(
             addresses.find_senders, list_delegates=list_delegates
         )
@@ -475,6 +482,7 @@ class Gateway:
         if self._learning is not None:
             await self._learning.close()
         self._filter.close()
+        self._gate.close()
         self._domains.close()
         for backend in self._options.logins.external_backends:
             await backend.close()

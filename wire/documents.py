@@ -301,6 +301,12 @@ KINDS: Final = (
         patterns=("domains/policy",),
         collections=("domains",),
     ),
+    RESTORE_MARK := replace(
+        ADDRESS_POLICY,
+        description="the mark that defers mail during the restore of a cluster",
+        patterns=("domains/restore",),
+        treatments=Treatments(_SKIP, _SKIP, _SKIP, _SKIP),
+    ),
     GATEWAY_SETTINGS := replace(
         DOMAIN_INDEXES,
         description="the address settings that gateways publish",

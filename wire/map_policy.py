@@ -13,4 +13,6 @@ def build_policy_response(current: cluster_pb2.ClusterMap) -> cluster_pb2.GetClu
         feature_level=current.feature_level,
         policy=current.policy,
     )
+    if current.HasField("restore"):
+        reduced.restore.SetInParent()
     return cluster_pb2.GetClusterMapResponse(map=reduced)

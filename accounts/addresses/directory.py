@@ -183,6 +183,14 @@ class AddressDirectory:
         if None in self._spellings.values():
             self._index.check_available()
 
+    def get_seen_name(self) -> str:
+        """Return a name that the lookups have found in use, or "" if there is none."""
+        return next((name for name, entry in self._entries.items() if entry is not None), "")
+
+    def has_seen_deletion(self) -> bool:
+        """Return whether the lookups have met the name of a deleted account."""
+        return any(self._deleted_ms.values())
+
     def assume(self, entry: DirectoryEntry) -> None:
         """Make later lookups treat the entry as stored, so that it can be validated before a
         write.

@@ -29,6 +29,7 @@ from mailraft.accounts.addresses.directory import (
 from mailraft.accounts.addresses.name_index import NameIndex
 from mailraft.accounts.addresses.recipient_cache import RecipientCache
 from mailraft.accounts.addresses.rename_guard import DomainRenameGuard
+from mailraft.accounts.addresses.restore_gate import RestoreGate
 from mailraft.accounts.domains import stages
 from mailraft.accounts.domains.cache import DomainCache
 from mailraft.accounts.domains.suspension import DomainSuspendedError
@@ -132,7 +133,8 @@ class AddressResolver:
 
     `domains` is a server's cache of the stored domains, a fixed table, or only a list of the
     local domains. `look_up` asks the login back ends about addresses that the store does
-    not know. All methods raise MailraftError if the store or a back end does not respond.
+    not know. All methods raise MailraftError if the store or a back end does not respond. With a
+    `gate`, the methods that route mail also raise its errors.
     """
 
     def __init__(
@@ -142,8 +144,11 @@ class AddressResolver:
         look_up: RecipientLookup | None = None,
         *,
         delimiter: RecipientDelimiter | None = None,
+        gate: RestoreGate | None = None,
     ) -> None:
         self._client = mail
+        self.gate = gate
+        self._gate_generation = 0
         self._look_up = look_up
         self._index = NameIndex(mail)
         self.pointers = self._index.pointers
@@ -167,6 +172,33 @@ class AddressResolver:
         """Return the current domains and address policy."""
         return await self._source.read() if isinstance(self._source, DomainCache) else self._source
 
+    async def check_restore(self) -> None:
+        """Raise RestoreInProgressError during a restore, and forget the names from before it."""
+        if self.gate is None:
+            return
+        await self.gate.check()
+        if self._gate_generation != self.gate.generation:
+            self._gate_generation = self.gate.generation
+            self._index = NameIndex(self._client)
+            self.pointers = self._index.pointers
+            if self._cache is not None:
+                self._cache.clear()
+
+    async def _read_table_for_mail(self) -> DomainTable:
+        await self.check_restore()
+        return await self.read_table()
+
+    async def _confirm(self, expansion: _Expansion, *, is_unknown: bool = False) -> None:
+        """Raise an error of the gate unless mail may be routed by the result of an expansion."""
+        if self.gate is None:
+            return
+        directory = expansion.directory
+        if is_unknown:
+            was_deleted = directory.has_seen_deletion()
+            await self.gate.confirm_absence(directory.get_seen_name(), was_deleted=was_deleted)
+        else:
+            await self.gate.confirm(directory.get_seen_name())
+
     @property
     def delimiter(self) -> RecipientDelimiter:
         """The recipient delimiter as of the latest lookup."""
@@ -184,7 +216,7 @@ class AddressResolver:
 
     async def find_destinations(self, address: str) -> Sequence[DeliveryTarget]:
         """Return the accounts and mailboxes of an address, even while its domain is suspended."""
-        await self.read_table()
+        await self._read_table_for_mail()
         return tuple(await self._find_recipients(address, is_expanded=True))
 
     async def resolve(
@@ -197,7 +229,7 @@ class AddressResolver:
         that includes an alias that forwards the mail and keeps a copy. Raises DomainSuspendedError
         and AccountNotMovedError.
         """
-        table = await self.read_table()
+        table = await self._read_table_for_mail()
         domain = MailAddress.parse(address).domain
         if table.is_suspended(domain):
             raise DomainSuspendedError
@@ -218,7 +250,7 @@ class AddressResolver:
 
         Any other mail goes to LMTP, which defers it for an account that is between the servers.
         """
-        table = await self.read_table()
+        table = await self._read_table_for_mail()
         parsed = MailAddress.parse(address)
         if not (table.has_old_servers and table.is_hosted(parsed.domain)):
             return ""
@@ -254,11 +286,13 @@ class AddressResolver:
 
         If the precondition of the result holds, `resolve` would have returned only that account.
         """
-        table = await self.read_table()
+        table = await self._read_table_for_mail()
         cached = None if self._cache is None else self._cache.get(address, table)
         if cached is None:
             return None
         account, final_address, precondition = cached
+        if self.gate is not None:  # The lookup that has filled the cache may not have passed it.
+            await self.gate.confirm(account.account_id)
         if table.has_suspensions and (
             table.is_suspended(MailAddress.parse(address).domain)
             or table.is_account_suspended(account.account_id)
@@ -275,7 +309,7 @@ class AddressResolver:
 
         Raises AliasLoopError, and ExternalTargetError if the address has only external targets.
         """
-        table = await self.read_table()
+        table = await self._read_table_for_mail()
         parsed = MailAddress.parse(address)
         is_suspended = table.is_suspended(parsed.domain)
         expansion = self._new_expansion(catch_all=True)
@@ -283,8 +317,10 @@ class AddressResolver:
         if entry is None or await expansion.is_dangling(parsed, entry):
             expansion.directory.check_available()
             self._check_domain_is_known(parsed.domain)
+            await self._confirm(expansion, is_unknown=True)
             return AddressRoute({}, (), frozenset(), is_suspended)
         await expansion.expand(parsed, entry)
+        await self._confirm(expansion)
         if not expansion.destinations:
             raise ExternalTargetError(f"{address} has no local target")
         storing = expansion.select_storing()
@@ -313,8 +349,10 @@ class AddressResolver:
         self._remember(address, parsed, entry, expansion)
         if entry is None or await expansion.is_dangling(parsed, entry):
             expansion.directory.check_available()
+            await self._confirm(expansion, is_unknown=True)
             return {}
         await expansion.expand(parsed, entry)
+        await self._confirm(expansion)
         if expansion.external and not (is_expanded and await expansion.was_retained(parsed, entry)):
             target = next(iter(expansion.external)).to_unquoted()
             raise ExternalTargetError(f"{address} has the external target {target!r}")
@@ -388,7 +426,7 @@ class AddressResolver:
         """Return whether the address reaches an account or an alias, so that its mail is
         accepted. Raises DomainSuspendedError.
         """
-        table = await self.read_table()
+        table = await self._read_table_for_mail()
         if table.is_suspended(MailAddress.parse(address).domain):
             raise DomainSuspendedError
         expansion, parsed = (
@@ -402,6 +440,7 @@ class AddressResolver:
         if not exists:
             expansion.directory.check_available()
             self._check_domain_is_known(parsed.domain)
+        await self._confirm(expansion, is_unknown=not exists)
         return exists
 
     async def expand_alias(self, address: str) -> Sequence[str]:
@@ -410,11 +449,13 @@ class AddressResolver:
         The result is empty if the address is not an alias. Raises AliasLoopError, and ValueError if
         a target is not a valid address.
         """
-        await self.read_table()
-        expansion, parsed = (
-            self._new_expansion(catch_all=True, shallow=True),
-            MailAddress.parse(address),
-        )
+        await self._read_table_for_mail()
+        expansion = self._new_expansion(catch_all=True, shallow=True)
+        targets = await self._expand_alias(expansion, MailAddress.parse(address))
+        await self._confirm(expansion)
+        return targets
+
+    async def _expand_alias(self, expansion: _Expansion, parsed: MailAddress) -> Sequence[str]:
         entry = await expansion.find(parsed)
         if entry is not None and (home_address := await expansion.find_home_address(parsed, entry)):
             return [home_address.to_quoted()]

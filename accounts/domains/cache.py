@@ -21,6 +21,7 @@ from mailraft.accounts.domains.records import (
     NAMES_PREFIX,
     POLICY_DOCUMENT,
     PREFIX,
+    RESTORE_DOCUMENT,
     SETTINGS_DOCUMENT,
     AddressPolicy,
     DamagedDomainRecordError,
@@ -98,6 +99,12 @@ class DomainCache:
         if self.failure is not None and not self.is_loaded:
             raise self.failure.with_traceback(None)
         return self.table
+
+    def discard(self) -> None:
+        """Make the next read load all domains, and fail instead of returning the known ones."""
+        self._etags = None
+        self._state = ""
+        self._started_s = -math.inf
 
     def close(self) -> None:
         """Cancel the refresh that is in progress."""
@@ -239,6 +246,8 @@ class _TableBuilder:
             elif name == SETTINGS_DOCUMENT:
                 published = decode_record(PublishedSettings, document)
                 self.table = replace(self.table, published=published)
+            elif name == RESTORE_DOCUMENT:
+                self.table = replace(self.table, is_restoring=True)
         except DamagedDomainRecordError as error:
             if name == POLICY_DOCUMENT:  # A guessed delimiter would bounce or misfile mail.
                 raise
@@ -255,6 +264,8 @@ class _TableBuilder:
             self.table = replace(self.table, policy=AddressPolicy())
         elif name == SETTINGS_DOCUMENT:
             self.table = replace(self.table, published=PublishedSettings())
+        elif name == RESTORE_DOCUMENT:
+            self.table = replace(self.table, is_restoring=False)
 
 
 async def read_domain_table(

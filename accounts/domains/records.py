@@ -19,6 +19,8 @@ PREFIX: Final = documents.DOMAIN_INDEXES.prefix
 NAMES_PREFIX: Final = documents.DOMAINS.prefix
 POLICY_DOCUMENT: Final = f"{PREFIX}policy"
 SETTINGS_DOCUMENT: Final = f"{PREFIX}gateway-settings"
+# This empty document exists while `restore cluster` copies accounts. Earlier releases ignore it.
+RESTORE_DOCUMENT: Final = documents.RESTORE_MARK.patterns[0]
 _NUMBER_MAX: Final = 2**63 - 1
 _HOST_AND_PORT: Final = re.compile(r"(?:[A-Za-z0-9.-]{1,253}|\[[0-9A-Fa-f:.]{2,45}\]):([0-9]{1,5})")
 _PORT_MAX: Final = 65_535

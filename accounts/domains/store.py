@@ -14,6 +14,7 @@ from mailraft.accounts.domains.records import (
     NAMES_PREFIX,
     POLICY_DOCUMENT,
     PREFIX,
+    RESTORE_DOCUMENT,
     SETTINGS_DOCUMENT,
     AddressPolicy,
     DomainRecord,
@@ -117,6 +118,20 @@ class DomainStore:
         document = await self._read(SETTINGS_DOCUMENT)
         if document is None or document.content != content:
             await self._write([PutDocument(SETTINGS_DOCUMENT, content)])
+
+    async def mark_restore(self) -> None:
+        """Make gateways defer all mail, if the feature level allows a table of domains."""
+        if await self.is_enabled():
+            await self._write([PutDocument(RESTORE_DOCUMENT)])
+
+    async def has_restore_mark(self) -> bool:
+        """Return whether a restore has left its mark."""
+        return await self.is_enabled() and await self._read(RESTORE_DOCUMENT) is not None
+
+    async def unmark_restore(self) -> None:
+        """Remove the mark of a restore, if there is one."""
+        if await self.has_restore_mark():
+            await self._write([DeleteDocument(RESTORE_DOCUMENT)])
 
     async def _put(self, record: DomainRecord, *, former_target: str) -> DomainRecord:
         changes: list[DocumentChange] = [_build_put(NAMES_PREFIX + record.name, record)]

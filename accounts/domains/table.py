@@ -39,6 +39,7 @@ class DomainTable:
     policy: AddressPolicy = field(default_factory=AddressPolicy)
     records: Mapping[str, DomainRecord] = field(default_factory=dict)
     published: PublishedSettings = field(default_factory=PublishedSettings)
+    is_restoring: bool = False  # A restore of the cluster is copying accounts.
 
     @classmethod
     def coerce(cls, domains: Domains) -> DomainTable:

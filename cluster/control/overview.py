@@ -6,6 +6,7 @@ An alarm keeps its id for as long as its cause persists. If the meta group has n
 
 from __future__ import annotations
 
+import datetime as dt
 import itertools
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
@@ -165,6 +166,11 @@ def _get_replica_state(
 def _iter_alarms(
     observed: ClusterObservation, shards: Iterable[cluster_pb2.ShardStatus]
 ) -> Iterator[admin_pb2.Alarm]:
+    if observed.map.HasField("restore"):
+        yield _build_restore_alarm(observed.map.restore)
+    # A shard that a restore has not installed yet is not supposed to run.
+    pending = set(observed.map.restore.pending_shards)
+    shards = [each for each in shards if each.shard.id not in pending]
     yield from _iter_shard_alarms(
         "no-leader",
         _CRITICAL,
@@ -193,6 +199,22 @@ def _iter_alarms(
     for node in observed.map.nodes:
         if node.state != cluster_pb2.NODE_STATE_REMOVED:
             yield from _iter_node_alarms(observed, node, differing)
+
+
+def _build_restore_alarm(restore: cluster_pb2.ClusterRestore) -> admin_pb2.Alarm:
+    command = f"mailraft restore cluster --store STORE --of {restore.source_cluster_id}"
+    if restore.at_time_ms:
+        moment = dt.datetime.fromtimestamp(restore.at_time_ms / 1000, dt.UTC)
+        command += f" --at {moment.isoformat(timespec='milliseconds').replace('+00:00', 'Z')}"
+    if restore.backup_id:
+        command += f" --backup {restore.backup_id}"
+    return admin_pb2.Alarm(
+        id="restore-unfinished",
+        severity=_CRITICAL,
+        message="the restore of the cluster has not finished, so all mail is deferred: if it is "
+        f"not running, run it again: {command}",
+        shards=restore.pending_shards,
+    )
 
 
 def _iter_sending_alarms(observed: ClusterObservation) -> Iterator[admin_pb2.Alarm]:

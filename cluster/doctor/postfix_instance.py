@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from mailraft.accounts.addresses.restore_gate import EMPTY_CLUSTER_TEXT
 from mailraft.cluster.doctor.programs import ProgramError, run_program
 
 _SUBMISSION_PORTS = (465, 587)
@@ -78,7 +79,8 @@ class Postfix:
     def look_up(self, table: str, key: str) -> str | None:
         """Return the value of a key in a lookup table, or None if the table does not have it."""
         result = run_program("postmap", *self._options, "-q", key, table.removeprefix("proxy:"))
-        if "fatal: " in result.stderr:
+        # The gateway of a new cluster works as it should if it defers every unknown key.
+        if "fatal: " in result.stderr and EMPTY_CLUSTER_TEXT not in result.stderr:
             raise ProgramError(_join_messages(result.stderr))
         return result.stdout.strip() if result.returncode == 0 else None
 

@@ -165,6 +165,12 @@ RUNBOOKS: Mapping[str, AlarmRunbook] = {
         ("mailraft node list",),
         "docs/alerts.md#mailraftwitnessloggrowing",
     ),
+    "restore-unfinished": AlarmRunbook(
+        "Wait for the restore. If it was interrupted, run it again with the same options, and it "
+        "resumes. Senders keep their mail meanwhile.",
+        ("mailraft restore cluster --store STORE",),
+        "docs/runbooks/cluster-from-backup.md",
+    ),
     "backup-behind": AlarmRunbook(
         "Start the backup service, or restore its access to the store and the nodes. If you have "
         "removed the service, clear its alarms.",

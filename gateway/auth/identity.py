@@ -15,6 +15,7 @@ from typing import Final
 from mailraft.accounts.addresses.delimiter import RecipientDelimiter
 from mailraft.accounts.addresses.directory import UnusableNameError
 from mailraft.accounts.addresses.resolver import AddressResolver
+from mailraft.accounts.addresses.restore_gate import RestoreGate
 from mailraft.accounts.domains.cache import DomainCache
 from mailraft.accounts.domains.table import Domains
 from mailraft.client import AsyncClient
@@ -36,13 +37,14 @@ def create_resolver(
     domains: DomainCache | Domains,
     recipients: ExternalRecipients,
     delimiter: RecipientDelimiter | None = None,
+    gate: RestoreGate | None = None,
 ) -> AddressResolver:
     """Return a resolver that also finds the recipients whom only the back ends know."""
 
     async def look_up(address: MailAddress) -> tuple[str, ...]:
         return await IdentityResolver(mail, addresses, recipients).find_recipient_accounts(address)
 
-    addresses = AddressResolver(mail, domains, look_up, delimiter=delimiter)
+    addresses = AddressResolver(mail, domains, look_up, delimiter=delimiter, gate=gate)
     return addresses
 
 

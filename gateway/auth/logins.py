@@ -15,6 +15,7 @@ from typing import Literal, NamedTuple
 
 from mailraft.accounts.addresses.directory import UnusableNameError
 from mailraft.accounts.addresses.resolver import AddressResolver
+from mailraft.accounts.addresses.restore_gate import EmptyClusterError, RestoreInProgressError
 from mailraft.accounts.domains.stages import AccountNotMovedError, read_is_served_here
 from mailraft.accounts.logins.revocation import find_revocation
 from mailraft.accounts.shares.received import ShareFinder
@@ -296,8 +297,11 @@ class LoginManager:
             if listener not in _LISTENERS_WITHOUT_MAILBOXES:
                 await self._check_has_moved(user.account_id)
         except AuthenticationError as error:
-            self._record_attempt(progress, error.outcome)
+            doubt = await self._find_doubt(progress) if error.outcome != "limited" else None
+            self._record_attempt(progress, "unavailable" if doubt else error.outcome)
             await asyncio.sleep(self._throttle.get_delay_s(progress.network))
+            if doubt:
+                raise doubt from None
             raise
         except AccountNotMovedError:
             # The outcome "unavailable" would make a planned migration look like an outage.
@@ -309,6 +313,23 @@ class LoginManager:
         user = user._replace(session_id=generate_session_id())
         self._record_attempt(progress, "ok", user)
         return user
+
+    async def _find_doubt(self, progress: _Progress) -> errors.MailraftError | None:
+        """Return a temporary error if a restore may still bring the account or its password.
+
+        All refusals get it, so that it does not reveal which accounts exist.
+        """
+        try:
+            await self._confirm_no_restore(progress.account_id)
+        except errors.MailraftError as error:
+            return error
+        return None
+
+    async def _confirm_no_restore(self, seen_name: str = "") -> None:
+        gate = self._addresses.gate
+        if gate is not None:
+            with suppress(EmptyClusterError):  # Only mail is deferred in an empty cluster.
+                await gate.confirm_absence(seen_name)
 
     async def admit_bearer(self, bearer: BackendUser) -> AuthenticatedUser:
         """Return the account that a token would open, for a user whom the caller has verified.
@@ -331,6 +352,7 @@ class LoginManager:
         account_id = await self._addresses.find_login_account(name)
         account_id = account_id or await self._find_external_account(name)
         if not account_id or account_id not in scope:
+            await self._confirm_no_restore()
             raise errors.AccountNotFoundError("no user has this name")
         if self._addresses.table.is_suspended(MailAddress.parse(name).domain):
             raise AccountDisabledError
@@ -510,6 +532,12 @@ class LoginManager:
         table = self._addresses.table
         if table.is_account_suspended(account_id):
             raise AccountDisabledError
+        try:
+            await self._addresses.check_restore()
+        except RestoreInProgressError:
+            # A new account would take the place of the one in the backup.
+            if await read_account(self._client, account_id) is None:
+                raise
         return await provide_account(self._client, account_id, table)
 
     async def _provide_account(

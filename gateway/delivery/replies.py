@@ -7,6 +7,12 @@ from collections.abc import Mapping
 from typing import Final
 
 from mailraft.accounts.addresses.directory import UnusableNameError
+from mailraft.accounts.addresses.restore_gate import (
+    EMPTY_CLUSTER_REPLY,
+    RESTORING_REPLY,
+    EmptyClusterError,
+    RestoreInProgressError,
+)
 from mailraft.accounts.domains.stages import NOT_MOVED_REPLY, AccountNotMovedError
 from mailraft.accounts.domains.suspension import SUSPENDED_REPLY, DomainSuspendedError
 from mailraft.gateway.auth.authenticator import BackendUnavailableError
@@ -26,6 +32,8 @@ _REPLIES: Mapping[type[errors.MailraftError], str] = {
     errors.AccountNotFoundError: _RECIPIENT_CHANGED,
     BackendUnavailableError: "451 4.3.0 the user lookup has failed: try again later",
     UnusableNameError: "451 4.3.5 the login back end has named a user who cannot have an account",
+    RestoreInProgressError: RESTORING_REPLY,
+    EmptyClusterError: EMPTY_CLUSTER_REPLY,
     DomainSuspendedError: SUSPENDED_REPLY,
     AccountNotMovedError: NOT_MOVED_REPLY,
     errors.OverQuotaError: "452 4.2.2 the mailbox is full",

@@ -8,7 +8,8 @@
 
 Postfix sends only complete addresses to a socketmap, so address extensions and catch-alls are
 handled here. If the store does not respond or an alias is broken, the reply is TEMP and Postfix
-defers the mail. The table `transports` is needed only while a domain is being migrated.
+defers the mail. So it is during a restore of the cluster, and for every unknown key while the
+cluster is empty. The table `transports` is needed only while a domain is being migrated.
 """
 
 from __future__ import annotations
@@ -20,6 +21,7 @@ from typing import Final
 
 from mailraft.accounts.addresses.directory import UnusableNameError
 from mailraft.accounts.addresses.resolver import AddressResolver, AliasLoopError, DelegateLookup
+from mailraft.accounts.addresses.restore_gate import EmptyClusterError, RestoreInProgressError
 from mailraft.accounts.aliases.limits import REPLY_MAX_BYTES
 from mailraft.accounts.domains.suspension import DomainSuspendedError
 from mailraft.gateway.auth.authenticator import BackendUnavailableError
@@ -32,10 +34,20 @@ REQUEST_MAX_BYTES: Final = 10_000
 IDLE_TIMEOUT_S: Final = 3_600.0  # Postfix keeps its connections open.
 _DIGITS_MAX: Final = 10
 _NOT_FOUND: Final = "NOTFOUND "
+_EXPLAINED_ERRORS: Final = (
+    BackendUnavailableError,
+    DomainSuspendedError,
+    EmptyClusterError,
+    RestoreInProgressError,
+    UnusableNameError,
+)
 
 
 class SocketmapServer:
-    """A socketmap server for the lookup tables of addresses, domains and transports."""
+    """A socketmap server for the lookup tables of addresses, domains and transports.
+
+    `has_external_users` means that a login back end knows recipients who have no account yet.
+    """
 
     def __init__(
         self,
@@ -43,7 +55,9 @@ class SocketmapServer:
         list_delegates: DelegateLookup | None = None,
         *,
         admission: GatewayAdmission | None = None,
+        has_external_users: bool = False,
     ) -> None:
+        self._has_external_users = has_external_users
         self._admission = admission or GatewayAdmission()
         self._addresses, self._list_delegates = addresses, list_delegates
         self._maps: dict[str, Callable[[str], Awaitable[Sequence[str]]]] = {
@@ -70,7 +84,7 @@ class SocketmapServer:
             return _NOT_FOUND
         try:
             values = await self._look_up(name, key)
-        except (BackendUnavailableError, DomainSuspendedError, UnusableNameError) as error:
+        except _EXPLAINED_ERRORS as error:
             return f"TEMP {error}"
         except MailraftError as error:
             return f"TEMP {error.name}"
@@ -87,7 +101,18 @@ class SocketmapServer:
         with self._admission.create_seat("postfix", MTA_BUDGET_S) as seat:
             if name != "domains":  # That table is in memory, and all mail needs the same keys.
                 await seat.take(derive_queue_name(self._addresses, key), name)
-            return await self._maps[name](await self._unfold_key(key))
+            await self._addresses.check_restore()
+            values = await self._maps[name](await self._unfold_key(key))
+            if not values and name in ("domains", "aliases"):
+                await self._confirm_absence()
+            return values
+
+    async def _confirm_absence(self) -> None:
+        """Keep Postfix from refusing a lost domain, or from skipping a lost alias for good."""
+        gate = self._addresses.gate
+        # The mail for an external user must get through, because it creates the first account.
+        if gate is not None and not self._has_external_users:
+            await gate.confirm_absence()
 
     async def _unfold_key(self, key: str) -> str:
         """Undo the case folding with which Postfix turns `straße.example` into another domain."""

@@ -12,6 +12,7 @@ import random
 from contextlib import aclosing, suppress
 from typing import Final
 
+from mailraft.accounts.addresses.restore_gate import RestoreGate, RestoreInProgressError
 from mailraft.accounts.queue.entries import PREFIX, EntryRef, NewEntry, list_shards, now_ms
 from mailraft.client import AsyncClient, Consistency, errors
 from mailraft.common.background import BackgroundTask, OnFailure
@@ -47,7 +48,9 @@ class QueueRunner:
         processor: EntryProcessor,
         policy: QueuePolicy,
         metrics: GatewayMetrics,
+        gate: RestoreGate | None = None,
     ) -> None:
+        self._gate = gate
         self._client, self._kind, self._processor, self._policy = client, kind, processor, policy
         self._waiting = EntryBacklog()
         self._has_more = False  # Whether due entries were left in the store since the last poll.
@@ -124,8 +127,14 @@ class QueueRunner:
 
     async def _attempt(self, ref: EntryRef) -> float:
         """Process one entry, and return how long the worker has to pause."""
+        new_entry = self._new_entries.pop(ref, None)
         try:
-            outcome = await self._processor.process(ref, self._new_entries.pop(ref, None))
+            if self._gate is not None:
+                await self._gate.check()
+                await self._gate.confirm(ref.account_id)  # A restore may have brought the entry.
+            outcome = await self._processor.process(ref, new_entry)
+        except RestoreInProgressError:
+            return 0.0  # The entry is unchanged, so each poll offers it again.
         except NotDueError as error:
             # The entry still counts as being processed until this method has returned.
             asyncio.get_running_loop().call_soon(self.offer, ref, error.due_ms)

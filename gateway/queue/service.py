@@ -12,6 +12,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Final
 
+from mailraft.accounts.addresses.restore_gate import RestoreGate
 from mailraft.accounts.queue.entries import (
     CHUNK_BYTES,
     EntryRef,
@@ -55,7 +56,8 @@ class PreparedEntry:
 class WorkQueue:
     """One gateway's access to the queue. It leaves the kinds without a handler to the others.
 
-    `log_name` returns the pseudonym under which an account appears in the log.
+    `log_name` returns the pseudonym under which an account appears in the log. `gate` holds all
+    entries during a restore of the cluster.
     """
 
     def __init__(
@@ -63,7 +65,9 @@ class WorkQueue:
         client: AsyncClient,
         metrics: GatewayMetrics,
         log_name: Callable[[str], str] = lambda _: "",
+        gate: RestoreGate | None = None,
     ) -> None:
+        self._gate = gate
         self._client, self._metrics, self._log_name = client, metrics, log_name
         self._runners: dict[str, QueueRunner] = {}
         self._staging = FairSlots(STAGING_WRITES_MAX, STAGING_WRITES_MAX - 1)
@@ -71,7 +75,9 @@ class WorkQueue:
     def register(self, kind: str, handler: QueueHandler, policy: QueuePolicy) -> None:
         """Set the handler for one kind of entry, which gets its own workers. Call before start."""
         processor = EntryProcessor(self._client, handler, policy, self._metrics, self._log_name)
-        self._runners[kind] = QueueRunner(self._client, kind, processor, policy, self._metrics)
+        self._runners[kind] = QueueRunner(
+            self._client, kind, processor, policy, self._metrics, self._gate
+        )
 
     def start(self) -> None:
         """Start to process the entries of the registered kinds."""

@@ -16,6 +16,7 @@ from contextlib import suppress
 from typing import Final
 
 from mailraft.accounts.addresses.resolver import AddressResolver, ExternalTargetError
+from mailraft.accounts.addresses.restore_gate import EmptyClusterError, RestoreInProgressError
 from mailraft.accounts.domains.stages import AccountNotMovedError
 from mailraft.accounts.domains.suspension import SUSPENDED_REPLY, DomainSuspendedError
 from mailraft.gateway.common.admission import (
@@ -102,9 +103,9 @@ class QuotaPolicyServer:
                 async with asyncio.timeout(LOOKUP_TIMEOUT_S):
                     await seat.take(derive_queue_name(self._addresses, address), "quota")
                     is_full = await self._is_full(address, max(size_bytes, _MESSAGE_MIN_BYTES))
-        except AdmissionRefusedError:
+        except (AdmissionRefusedError, RestoreInProgressError):
             return "unknown"
-        except (ExternalTargetError, AccountNotMovedError):
+        except (ExternalTargetError, AccountNotMovedError, EmptyClusterError):
             return "ok"
         except DomainSuspendedError:
             return "suspended"

@@ -1,11 +1,13 @@
 """Restores a whole cluster: installs the shards of its backup, or else copies its accounts.
 
 An installation keeps all IDs, but needs an empty cluster. Either way, the cluster map shows the
-restore until it has finished, so that gateways defer mail (docs/design/recovery.md).
+restore until it has finished, so that gateways defer mail (docs/design/recovery.md). A copy also
+marks the table of domains, because the map cannot show it below feature level 10.
 """
 
 from __future__ import annotations
 
+from mailraft.accounts.domains.store import DomainStore
 from mailraft.cluster.backup.concurrency import call_in_thread
 from mailraft.cluster.backup.install_client import InstallClient
 from mailraft.cluster.backup.restoring import restore
@@ -66,6 +68,8 @@ class ClusterRestore:
         async def before_writing() -> None:
             if is_recorded:
                 await self._client.begin(describe_goal(reader))
+            if not options.dry_run:
+                await DomainStore(self._target.client).mark_restore()
             await options.prepare_cluster()
 
         manifest = await call_in_thread(reader.find_manifest)
@@ -86,6 +90,8 @@ class ClusterRestore:
                 scratch_directory=reader.scratch_directory,
                 on_progress=bar.advance,
             )
+        if not options.dry_run:
+            await DomainStore(self._target.client).unmark_restore()
         if is_recorded:
             await self._client.finish()
         result.copy_reason = reason
@@ -96,8 +102,12 @@ async def abandon_restore(target: RestoreTarget, *, dry_run: bool) -> bool:
     """End an unfinished restore, and return whether there was one. Raises ClusterError."""
     client = InstallClient(target.nodes)
     progress = await client.fetch_progress()
+    domains = DomainStore(target.client)
     if progress is None or not progress.map.HasField("restore"):
-        return False
+        is_marked = await domains.has_restore_mark()
+        if is_marked and not dry_run:
+            await domains.unmark_restore()
+        return is_marked
     unfinished = progress.map.restore
     if unfinished.pending_shards:
         raise ClusterError(
@@ -105,6 +115,7 @@ async def abandon_restore(target: RestoreTarget, *, dry_run: bool) -> bool:
             f"install what remains of them with `{format_command(unfinished)} --accept-partial`",
         )
     if not dry_run:
+        await domains.unmark_restore()
         client.attempt = unfinished.attempt
         await client.finish()
     return True

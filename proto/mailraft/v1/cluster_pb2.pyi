@@ -646,7 +646,7 @@ class GetClusterMapRequest(_message.Message):
     """
     policy_only: _builtins.bool
     """If true, the map has only cluster_id, epoch, feature_level and policy, whatever `known_epoch`
-    is. A server before 1.0.0 ignores this field.
+    is. During a restore, it also has an empty `restore`. A server before 1.0.0 ignores this field.
     """
     def __init__(
         self,

@@ -45,6 +45,27 @@ def test_replicas_of_one_node_in_several_shards_are_distinguished() -> None:
     assert behind == {1: 0, 2: 2, 3: 2}
 
 
+def test_an_unfinished_restore() -> None:
+    """The alarm names the command, and no other alarm blames the shards that are not installed."""
+    observed = make_observation()
+    for report in observed.reports.values():
+        remaining = [each for each in report.replicas if each.group != 2]
+        del report.replicas[:]
+        report.replicas.extend(remaining)
+    assert "no-leader" in list_alarm_ids(build_overview(observed))
+    restore = observed.map.restore
+    restore.source_cluster_id = "old"
+    restore.pending_shards.append(2)
+    [alarm] = build_overview(observed).alarms
+    assert (alarm.id, list(alarm.shards)) == ("restore-unfinished", [2])
+    assert alarm.severity == admin_pb2.ALARM_SEVERITY_CRITICAL
+    assert alarm.message.endswith("mailraft restore cluster --store STORE --of old")
+    restore.at_time_ms = 1_500
+    restore.backup_id = "b1"
+    [alarm] = build_overview(observed).alarms
+    assert alarm.message.endswith("--of old --at 1970-01-01T00:00:01.500Z --backup b1")
+
+
 def test_an_unreachable_follower() -> None:
     """An unreachable follower makes the cluster DEGRADED, with warnings that name it and its
     shards.

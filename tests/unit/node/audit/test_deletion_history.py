@@ -43,20 +43,24 @@ async def pass_millisecond():
 
 
 async def expunge(site, account):
+    """Store a message in an account, and expunge it."""
     [stored] = await site.mail.append(account, [b"Subject: gone\r\n\r\n"])
     await site.mail.expunge_messages(account, [stored.message_id])
 
 
 async def read_report(site, account="alice", **fields):
+    """Return the report about an account."""
     request = ListDeletionsRequest(account_id=account, **{"limit": 100} | fields)
     return await deletions.find_deletions(site.map, Insecure(), request, site.mail)
 
 
 def list_actions(report):
+    """Return the account and the action of each record."""
     return [(each["account"], each["action"]) for each in report.records]
 
 
 async def lose_log(site, tmp_path):
+    """Restart the node without its deletion log, as after the replacement of a disk."""
     await site.stop()
     [directory] = tmp_path.rglob("*.deletions-*")
     shutil.rmtree(directory)
