@@ -23,7 +23,7 @@ COMMANDS_THAT_KEEP_MAIL = {
     *("adjust_clock", "start_feed", "bootstrap", "admit_node", "set_node_state", "record_shard"),
     *("begin_job", "advance_job", "describe_node", "enable_level", "record_forced"),
     *("record_split", "set_node_weight", "register_node", "revoke_certificates"),
-    *("unrevoke_certificates"),
+    "unrevoke_certificates",
 }
 TASKS_WITHOUT_A_RECORD = {
     # These tasks complete a deletion that has a record.
