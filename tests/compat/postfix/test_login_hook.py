@@ -64,9 +64,10 @@ async def test_logins_and_recipients(store, start_postfix, monkeypatch):
             return await asyncio.to_thread(send, postfix.smtp_port, recipient)
 
         hook.users["dave@example.org"] = hook.users["erin@example.org"] = "dave"
+        assert await send_to("nobody@example.org") == 451  # The cluster has no account yet.
         assert await send_to("dave@example.org") == 250
-        assert await send_to("nobody@example.org") == 550
         await postfix.wait_for_empty_queue()
+        assert await send_to("nobody@example.org") == 550
         assert (await store.get_account("dave")).usage.messages == 1
         assert await log_in(f"\0Carol\0{HOOK_PASSWORD}") == [235, 250]
         assert await log_in("\0carol\0wrong") == [535]
