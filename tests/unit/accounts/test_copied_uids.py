@@ -87,6 +87,20 @@ async def test_a_rename_keeps_uids_and_uidnext(tmp_path, level):
         assert (await client.get_mailbox(AMY, "INBOX")).uid_validity > inbox.uid_validity
 
 
+async def test_uidnext_is_raised_only_where_an_append_cannot_skip(site):
+    """That is before a message that already has a copy, and at the end of a mailbox."""
+    await site.client.create_account(AMY)
+    raised = []
+
+    async def record(request):
+        if type(request).__name__ == "UpdateMailboxRequest" and request.mailbox.uid_next:
+            raised.append(request.mailbox.uid_next)
+
+    with await open_mirror(site.client) as mirror, intercept_calls(record):
+        await mirror.catch_up()
+    assert raised == [8, 3, 2]
+
+
 @pytest.mark.slow
 async def test_a_killed_mirror_keeps_uids(site, monkeypatch):
     """Wherever the first run is killed, the second gives each message the UID of its original."""

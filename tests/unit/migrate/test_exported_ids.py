@@ -7,6 +7,7 @@ import asyncio
 import pytest
 from tests.unit.accounts.test_copied_scripts import NAMED, create_filter, list_named_mailboxes
 from tests.unit.accounts.test_copied_uids import append, read_uids
+from tests.unit.migrate.test_mailfiles import SilentProgress
 from typer.testing import CliRunner
 
 from mailraft.accounts.scripts.store import AccountScripts
@@ -16,6 +17,9 @@ from mailraft.migrate.comparison.account import compare_account
 from mailraft.migrate.comparison.differences import ALL_KINDS, DifferenceKind
 from mailraft.migrate.comparison.digests import ContentDigests
 from mailraft.migrate.imports.documents import ScriptImport
+from mailraft.migrate.imports.importer import Importer
+from mailraft.migrate.imports.mode import ImportMode
+from mailraft.migrate.imports.state import ImportState
 from mailraft.migrate.sources.reading import FileSource
 from mailraft.migrate.sources.sieve_scripts import find_scripts
 from mailraft.wire import feature_levels
@@ -95,6 +99,28 @@ async def test_an_imported_script_names_the_imported_mailboxes(
     await AccountScripts(client, ANN).put("other", computing)
     await run(site, "export", ANN, export, "--format", format_)
     assert '"other" computes mailbox IDs' in await run(site, "import", AMY, export)
+
+
+@pytest.mark.slow
+async def test_without_a_gap_a_taken_uid_is_an_error(site, tmp_path):
+    """A client may know the UID as a message that has been expunged since."""
+    client, export = site.connect(), tmp_path / "export"
+    await run(site, "export", ANN, export)
+    await run(site, "import", AMY, export, "--keep-uids", "--no-uid-gap")
+    await client.expunge_messages(AMY, [await append(client, AMY, "other")])
+    await append(client, ANN, "b")
+    await run(site, "export", ANN, export)
+    assert "had already taken them" in await run(site, "import", AMY, export, status=1)
+
+
+async def test_a_migration_leaves_no_gap(site, tmp_path):
+    """Its last import has all UIDs of the source."""
+    client, export = site.connect(), tmp_path / "export"
+    await run(site, "export", ANN, export)
+    with ImportState.open(tmp_path / "state.db", AMY) as state:
+        importer = Importer(client, AMY, FileSource(export, 1 << 20), state, "", SilentProgress())
+        await importer.run(keep_uids=True, mode=ImportMode.BEFORE_MOVE)
+    assert await read_uids(client, AMY) == await read_uids(client, ANN)
 
 
 async def test_a_comparison_accepts_the_new_ids(site, tmp_path):
