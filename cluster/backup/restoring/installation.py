@@ -9,6 +9,7 @@ from contextlib import closing
 from dataclasses import replace
 from functools import partial
 
+from mailraft.accounts.domains.store import DomainStore
 from mailraft.cluster.backup.concurrency import call_in_thread
 from mailraft.cluster.backup.install_client import InstallClient
 from mailraft.cluster.backup.pack_client import PackClient
@@ -85,6 +86,8 @@ class BackupInstallation:
             if shard.id not in current.map.restore.pending_shards:
                 await self._client.wait_until_running(shard.id)
         await self._restore_shards(sources, pending, history)
+        # The backup or an earlier attempt to copy may have supplied the mark.
+        await DomainStore(self._target.client).unmark_restore()
         await self._client.finish()
         return self._result
 
