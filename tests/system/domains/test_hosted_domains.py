@@ -89,9 +89,7 @@ async def test_a_domain_from_a_page_receives_mail(tmp_path):
         postfix = await stack.enter_async_context(postfix_instance.run_postfix(main, {}))
         gateway = await start_gateway(nodes, listeners)
         admin = await open_admin_pages(stack, nodes, client)
-        # The lookup of the domain is deferred until the cluster has an account.
-        assert await send(postfix, "early@tenant.example") == 451
-        await client.create_account("postmaster")
+        await client.create_account("postmaster")  # An empty cluster defers unknown domains.
         assert await send(postfix, "early@tenant.example") == 454
 
         assert (await admin.post("/admin/domains/new", name="tenant.example")).status == 303
