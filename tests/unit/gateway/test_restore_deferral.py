@@ -343,3 +343,13 @@ async def test_an_interrupted_restore_defers_mail_at_the_released_level(tmp_path
         await DomainStore(target.client).mark_restore()
         assert await abandon_restore(target, dry_run=False)
         assert await gateway.deliver(BERT) == 250
+
+
+async def test_a_shared_read_is_repeated_only_when_it_is_too_old():
+    """A refresh does not take the result of a read that had already begun."""
+    now = [100.0]
+    shared = restore_gate._SharedRead(AsyncMock(side_effect=range(9)), lambda: now[0])
+    assert [await shared.get_recent(5), await shared.get_recent(5)] == [0, 0]
+    now[0] += 5
+    assert await shared.get_recent(5) == 1
+    assert (await asyncio.gather(*(shared.refresh() for _ in range(3))))[1:] == [3, 3]
