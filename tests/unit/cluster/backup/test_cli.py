@@ -17,7 +17,7 @@ from mailraft.cluster.backup.format.manifest import list_backups
 from mailraft.cluster.backup.format.store import DirectoryStore
 from mailraft.cluster.backup.restoring.restore import read_revocations, read_settings
 from mailraft.cluster.cli import app
-from mailraft.cluster.cli.backup.restore import parse_time_ms
+from mailraft.cluster.cli.quantities import parse_time_ms
 
 
 @pytest.fixture
