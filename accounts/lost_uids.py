@@ -13,7 +13,7 @@ from typing import Final
 from mailraft.client import AsyncClient
 from mailraft.wire.documents import RESTORE_MARKERS
 
-DOCUMENT: Final = f"{RESTORE_MARKERS.prefix}lost-uids"
+DOCUMENT: Final = f"{RESTORE_MARKERS.prefix}missing-uids"
 LIFETIME_MS: Final = 365 * 86_400_000
 
 

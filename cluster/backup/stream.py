@@ -171,6 +171,12 @@ class LogArchiver:
         await self._archive_once()
         await self._maintain_once()
 
+    async def archive_remaining(self) -> None:
+        """Archive what has been acknowledged since the last poll, after `run` has ended."""
+        if self._positions:
+            await self._archive_once()
+            await self._confirm_and_flush(force_head=True)
+
     async def verify_step(self) -> None:
         """Verify the next files of the store. A later `step` takes a backup if that is needed."""
         await self._repair.step()

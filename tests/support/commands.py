@@ -66,6 +66,11 @@ class BackgroundCommand:
     def running(self) -> bool:
         return self._process.poll() is None
 
+    def terminate(self) -> int:
+        """Send SIGTERM, as systemd does, and return the exit status."""
+        self._process.terminate()
+        return self._process.wait(DEADLINE_S)
+
     def kill(self) -> None:
         """Kill the process with SIGKILL, to simulate a crash."""
         self._process.kill()

@@ -45,8 +45,8 @@ def describe_goal(reader: BackupReader) -> meta_pb2.BeginRestore:
 
 
 def format_command(unfinished: cluster_pb2.ClusterRestore) -> str:
-    """Return the command that resumes a restore, without the options that select its store."""
-    command = f"mailraft restore cluster --of {unfinished.source_cluster_id}"
+    """Return the command that resumes a restore. The cluster does not know the store."""
+    command = f"mailraft restore cluster --store STORE --of {unfinished.source_cluster_id}"
     if unfinished.at_time_ms:
         command += f" --at {format_time(unfinished.at_time_ms)}"
     if unfinished.backup_id:

@@ -49,13 +49,9 @@ class RestoreLedger:
         async for document in client.list_documents(
             account_id, _PREFIX, with_content=True, consistency=Consistency.LINEARIZABLE
         ):
-            number = document.name.removeprefix(_PREFIX)
-            # The record of lost UIDs has the same prefix.
-            if not number.isdecimal():
-                continue
             # A later entry for a key always has the higher MODSEQ.
             ledger._modseqs.update(_ENTRY.iter_unpack(document.content))
-            ledger._next_number = int(number) + 1
+            ledger._next_number = int(document.name.removeprefix(_PREFIX)) + 1
         return ledger
 
     def __contains__(self, entry: LedgerEntry) -> bool:

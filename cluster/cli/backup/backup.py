@@ -5,6 +5,9 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import math
+import signal
+import threading
+from collections.abc import Iterator
 from dataclasses import asdict
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
@@ -40,6 +43,8 @@ if TYPE_CHECKING:
     from mailraft.cluster.backup.node_client import BackupNodeClient
     from mailraft.cluster.backup.schedule import BackupSchedule
     from mailraft.cluster.backup.stream import ArchiveProgress
+
+_LAST_POLL_S = 10.0
 
 app = typer.Typer(
     help="Back up a cluster: create, stream, list, verify, prune.",
@@ -161,10 +166,11 @@ async def stream(
 ) -> None:
     """Continuously archive the Raft log of every shard.
 
-    The archive allows point-in-time recovery. Stop the command with Ctrl-C; the next run resumes
-    where it stopped. It starts by taking a base backup, and takes another whenever the archived log
-    has a gap. It also verifies the store continuously, and repairs it from the cluster. If no node
-    has an intact copy of a message body, the command restores it from the store.
+    The archive allows point-in-time recovery. Stop the command with Ctrl-C or SIGTERM; the next run
+    resumes where it stopped. It starts by taking a base backup, and takes another whenever the
+    archived log has a gap. It also verifies the store continuously, and repairs it from the
+    cluster. If no node has an intact copy of a message body, the command restores it from the
+    store.
 
     Example: mailraft backup stream --store /srv/backup --keep 14
     """
@@ -205,8 +211,32 @@ async def stream(
             restorer=restorer,
         )
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(for_ or None):
-                await archiver.run()
+            async with asyncio.timeout(for_ or None) as limit:
+                with _expire_on_sigterm(limit):
+                    await archiver.run()
+        # The cluster may be stopping for good, and may no longer respond.
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(_LAST_POLL_S):
+                await archiver.archive_remaining()
+
+
+@contextlib.contextmanager
+def _expire_on_sigterm(limit: asyncio.Timeout) -> Iterator[None]:
+    """Let SIGTERM end a block as its time limit does, so that the buffered log is archived."""
+    loop = asyncio.get_running_loop()
+
+    def expire() -> None:
+        if not limit.expired():
+            limit.reschedule(loop.time())
+
+    if threading.current_thread() is not threading.main_thread():
+        yield
+        return
+    loop.add_signal_handler(signal.SIGTERM, expire)
+    try:
+        yield
+    finally:
+        loop.remove_signal_handler(signal.SIGTERM)
 
 
 app.command("list")(inspection.list_)

@@ -87,7 +87,8 @@ class FeedReader:
         """Raise STATE_TOO_OLD unless the reader belongs to this history of the shard."""
         if history != self._history:
             raise feed.make_invalid_cursor_error(
-                "a shard was recovered after losing its majority, and may have lost changes"
+                "a shard was restored, or recovered after losing its majority, and may have lost "
+                "changes"
             )
 
     def has_more(self, view: View) -> bool:

@@ -133,6 +133,23 @@ async def test_three_nodes_destroyed_and_restored_into_five(
     )
 
 
+async def test_sigterm_archives_the_buffered_log(tmp_path: Path, directory: Path) -> None:
+    """Every write that was acknowledged before the signal is in the store afterwards."""
+    async with LocalCluster(tmp_path / "one", LocalOptions(nodes=1, shards=1)) as one:
+        await one.wait_ready()
+        options = (*commands.build_connection_options(one), "--store", str(directory))
+        stream = commands.BackgroundCommand(tmp_path / "stream.log", "backup", "stream", *options)
+        try:
+            await wait_until_archived(directory, 1)
+            async with one.client() as client:
+                await client.create_account("late")
+            created_ms = now_ms()
+            assert await asyncio.to_thread(stream.terminate) == 0, stream.log.read_text()
+        finally:
+            stream.kill()
+    assert read_archive_times_ms(directory)[1] >= created_ms
+
+
 async def test_an_account_at_twenty_random_times(tmp_path: Path, directory: Path) -> None:
     """A point-in-time restore reproduces the account exactly, both into a copy and in place.
 

@@ -11,7 +11,7 @@ from unittest.mock import AsyncMock
 import pytest
 
 from imap_client import connect_client
-from imap_gateway import PASSWORD
+from imap_gateway import PASSWORD, run_gateway
 from mailraft.client import MailboxRole, PutDocument, errors
 from mailraft.client.ids import request_ids
 from mailraft.cluster.backup.format.manifest import find_only_cluster, list_backups
@@ -302,12 +302,48 @@ async def test_a_client_with_lost_mail_is_stopped(old, tmp_path):
         uid_next = (await new.client.list_mailboxes("anna"))[0].uid_next
         async with connect_client(gateway.ports["imap"], "anna") as imap:
             await imap.ok("SELECT INBOX")
-            for last in (2, uid_next - 2, uid_next - 1, "*"):
+            for last in (2, uid_next - 1, "*"):
                 await imap.ok(f"UID FETCH 1:{last} {VALIDATION}")
             await imap.ok("UID FETCH 1:3 (UID FLAGS)")
             refusal = (await imap(f"UID FETCH 1:3 {VALIDATION}"))[-1]
             assert "NO [CONTACTADMIN]" in refusal
             assert "from UID 3 on" in refusal
+
+
+@pytest.mark.parametrize("later", ["rename", "restore"])
+async def test_a_client_with_lost_mail_stays_stopped(old, tmp_path, later):
+    """The UIDVALIDITY changes once more before the client returns."""
+    await old.client.create_account("anna")
+    await old.client.append("anna", [make_message(number) for number in range(3)])
+    newest = (await old.client.list_messages("anna", "INBOX")).messages[-1]
+    await old.client.expunge_messages("anna", [newest.id])
+    await old.back_up()
+
+    async def list_refused(site: ControlledSite, name: str, *uids: int) -> list[int]:
+        async with (
+            run_gateway(site.addresses["node"]) as port,
+            connect_client(port, name) as imap,
+        ):
+            await imap.ok("SELECT INBOX")
+            responses = {each: await imap(f"UID FETCH 1:{each} {VALIDATION}") for each in uids}
+        return [uid for uid, lines in responses.items() if "CONTACTADMIN" in lines[-1]]
+
+    async with (
+        ControlledSite(tmp_path / "new") as new,
+        ControlledSite(tmp_path / "next" / "last") as last,
+    ):
+        await new.restore()
+        end = (await new.client.list_mailboxes("anna"))[0].uid_next
+        # Another restore of the same backup may have assigned the UIDs at the end of the gap.
+        assert await list_refused(new, "anna", 2, 3, 4, end - 2) == [4, end - 2]
+        if later == "rename":
+            await new.run("account rename anna emma --yes")
+            assert await list_refused(new, "emma", 2, 4) == [4]
+        else:
+            new.store_path = last.store_path
+            await new.back_up()
+            await last.restore()
+            assert await list_refused(last, "anna", 2, 4) == [4]
 
 
 @pytest.mark.parametrize(
