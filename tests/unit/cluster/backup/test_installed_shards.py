@@ -150,8 +150,8 @@ async def test_an_interrupted_restore_resumes(old, tmp_path, point):
         is_unfinished = point not in ("restore.before_begin", "restore.after_finish")
         assert new.get_map().HasField("restore") == is_unfinished
         if len(new.get_map().restore.pending_shards) == 2:
-            with pytest.raises(errors.UnavailableError, match="being restored"):
-                await new.client.get_account(NAMES[0], deadline_s=0.3)
+            with pytest.raises(errors.NoLeaderError, match="being restored"):
+                new.running[1]._node.replica_for_account(NAMES[0])
             assert "still wait" in await new.fail_to_restore("--copy")
             assert "cannot run" in await new.run("restore abandon", 1)
         maps = new.running[2]._maps
