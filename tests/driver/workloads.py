@@ -145,6 +145,17 @@ _TABLE = (
         has_trial_per_seed=True,
     ),
     Workload(
+        "identity-model",
+        "tests.sim.identity_model.run",
+        "check that an ID names the same object or none",
+        (
+            *COUNTED_SEEDS,
+            Option("steps", 6, "the number of the operator's steps for each seed"),
+            Option("bare-blob-ids", False, "present blob IDs without incarnations, which fails"),
+        ),
+        has_trial_per_seed=True,
+    ),
+    Workload(
         "query-model",
         "tests.sim.query_model.run",
         "check queries and thread counts against a model",
