@@ -155,7 +155,7 @@ backup: $(VENV)
 
 .PHONY: mail-clients mail-programs
 mail-programs: mail-clients
-mail-clients: $(VENV)
+mail-clients: $(VENV) build/jmap-jam/.installed
 	@$(PYTEST) tests/compat/mail_clients --ignore tests/compat/mail_clients/test_imaptest.py -v -rs
 
 .PHONY: idle-connections
