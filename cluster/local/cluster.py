@@ -358,6 +358,8 @@ class LocalCluster:
     async def wait_ready(self, deadline_s: float = READY_DEADLINE_S) -> None:
         """Wait until the router is serving and every shard has a reachable leader.
 
+        An unfinished restore needs only the router and the nodes.
+
         Raises NotReadyError if a process exits or the deadline passes.
         """
         deadline = time.monotonic() + deadline_s
@@ -500,6 +502,8 @@ class LocalCluster:
         unreachable = [str(node) for node in nodes if node not in maps]
         if unreachable:
             return f"no response from node {', '.join(unreachable)}"
+        if router_map.restore.pending_shards:
+            return ""  # These shards get a leader only when the restore is run again.
         led = find_leaders(maps)
         leaderless = [str(shard.id) for shard in self.map.shards if shard.id not in led]
         more = f" and {len(leaderless) - 16} more" if leaderless[16:] else ""

@@ -305,6 +305,8 @@ def _print_plan(session: CommandSession, plan: RecoveryPlan) -> None:
             typer.echo(
                 f"{name} has no copy, but the shard that it was split off may still have one."
             )
+        elif lost.survivor is None and lost.group in plan.map.restore.pending_shards:
+            typer.echo(f"{name} is not restored yet. Run `mailraft restore cluster` again.")
         elif lost.survivor is None:
             has_witness = any(is_witness(each.replica_id) for each in lost.copies)
             cause = "a witness stores no mailboxes" if has_witness else "no replica is left"

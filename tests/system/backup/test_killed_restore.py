@@ -83,6 +83,7 @@ async def test_a_restore_survives_a_kill_at_each_step(tmp_path: Path, monkeypatc
             if point == "restore.after_record":
                 new.kill_all_nodes()
                 await start_nodes(*new.nodes)
+                await new.wait_ready()
         assert (await commands.run_json(*restore))["is_installed"]
         await new.wait_ready()
         async with new.client(deadline_s=60) as client:

@@ -153,6 +153,7 @@ async def test_an_interrupted_restore_resumes(old, tmp_path, point):
             with pytest.raises(errors.NoLeaderError, match="being restored"):
                 new.running[1]._node.replica_for_account(NAMES[0])
             assert "still wait" in await new.fail_to_restore("--copy")
+            assert "not restored yet" in await new.run("unsafe recover --dry-run")
             assert "cannot run" in await new.run("restore abandon", 1)
         maps = new.running[2]._maps
         await new.stop(2)
