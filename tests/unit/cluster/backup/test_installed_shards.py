@@ -150,6 +150,9 @@ async def test_an_interrupted_restore_resumes(old, tmp_path, point):
         is_unfinished = point not in ("restore.before_begin", "restore.after_finish")
         assert new.get_map().HasField("restore") == is_unfinished
         if len(new.get_map().restore.pending_shards) == 2:
+            await wait_until(
+                lambda: not any(each._node.replicas() for each in new.running.values())
+            )
             with pytest.raises(errors.NoLeaderError, match="being restored"):
                 new.running[1]._node.replica_for_account(NAMES[0])
             assert "still wait" in await new.fail_to_restore("--copy")
