@@ -119,11 +119,14 @@ def _describe_contents(mail: Client) -> list[object]:
     """Return a description of all mailboxes and messages of the test accounts."""
     contents: list[object] = []
     for account in (ALICE, BOB):
-        for mailbox in mail.list_mailboxes(account):
+        mailboxes = mail.list_mailboxes(account)
+        names = {each.id: each.name for each in mailboxes}  # The IDs differ between stores.
+        for mailbox in mailboxes:
             contents.append((account, mailbox.name))
             for each in mail.iter_messages(account, mailbox.id):
                 memberships = sorted(
-                    (membership.mailbox_id, membership.uid) for membership in each.memberships
+                    (names[membership.mailbox_id], membership.uid)
+                    for membership in each.memberships
                 )
                 contents.append((each.size_bytes, *each.keywords, *memberships))
     return contents

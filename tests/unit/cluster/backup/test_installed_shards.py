@@ -261,6 +261,7 @@ def test_the_documents_that_are_not_installed():
         documents.LOCKS,
         documents.PUSH_SUBSCRIPTIONS,
         documents.RESTORE_MARKERS,
+        documents.RESTORE_MARK,
     }
 
 
