@@ -36,7 +36,7 @@ BENCHES = {
     "query": ("query", "a page of threads in mailboxes of up to a million messages"),
     "rehearse": ("rehearsal.day", "a day of cluster operations under load; fails on any violation"),
     "repair": ("repair", "network traffic to repair one body or one table (needs root)"),
-    "restore": ("restore", "restore 5 GiB into three nodes, beside another release (15 minutes)"),
+    "restore": ("restore", "restore 5 GiB into three nodes, beside another release (35 minutes)"),
     "scale-out": ("scale_out.run", "CPU time per request with 1 to 9 nodes, routers and gateways"),
     "send": ("send", "the rate and the CPU time of mail that is sent through the API"),
     "sieve": ("sieve", "deliveries through a Sieve script, compared with Dovecot"),
