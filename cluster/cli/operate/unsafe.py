@@ -256,6 +256,17 @@ def _apply_copy_options(plan: RecoveryPlan, choices: list[str]) -> RecoveryPlan:
     return plan
 
 
+def _explain_missing_copy(plan: RecoveryPlan, lost: LostGroup) -> str:
+    """Return what to say after the name of a shard that has no copy to continue from."""
+    if plan.awaits_parent(lost.group):
+        return "has no copy, but the shard that it was split off may still have one."
+    if lost.group in plan.map.restore.pending_shards:
+        return "is not restored yet. Run `mailraft restore cluster` again."
+    has_witness = any(is_witness(each.replica_id) for each in lost.copies)
+    cause = "a witness stores no mailboxes" if has_witness else "no replica is left"
+    return f"is lost: {cause}. Restore its accounts from a backup."
+
+
 def _print_plan(session: CommandSession, plan: RecoveryPlan) -> None:
     if session.output is not Output.TABLE:
         return
@@ -301,16 +312,8 @@ def _print_plan(session: CommandSession, plan: RecoveryPlan) -> None:
         print_data_age(plan)
     for lost in plan.lost:
         name = describe.format_shard_name(lost.group)
-        if lost.survivor is None and plan.awaits_parent(lost.group):
-            typer.echo(
-                f"{name} has no copy, but the shard that it was split off may still have one."
-            )
-        elif lost.survivor is None and lost.group in plan.map.restore.pending_shards:
-            typer.echo(f"{name} is not restored yet. Run `mailraft restore cluster` again.")
-        elif lost.survivor is None:
-            has_witness = any(is_witness(each.replica_id) for each in lost.copies)
-            cause = "a witness stores no mailboxes" if has_witness else "no replica is left"
-            typer.echo(f"{name} is lost: {cause}. Restore its accounts from a backup.")
+        if lost.survivor is None:
+            typer.echo(f"{name} {_explain_missing_copy(plan, lost)}")
         elif lost.damaged_witness:
             typer.echo(
                 f"{name}: the log of the witness on {plan.name(lost.damaged_witness)} is damaged. "
