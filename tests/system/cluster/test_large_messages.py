@@ -10,6 +10,7 @@ import pytest
 
 from mailraft.client import AsyncClient, NewMessage
 from mailraft.cluster.local.cluster import LocalCluster
+from waiting import wait_until
 
 pytestmark = [pytest.mark.xdist_group("processes"), pytest.mark.timeout(180)]
 
@@ -56,7 +57,12 @@ async def test_upload_resumes_after_the_leader_is_killed(
     assert (measured, first) == (0, 0)
     assert later, "the upload was not interrupted"
     assert 0 < later[-1] < SIZE_BYTES, "the upload restarted from the beginning"
-    assert (await cluster.leaders())[shard] != leader
+
+    async def has_new_leader() -> bool:
+        # On a busy machine, the shard may be holding another election at this moment.
+        return (await cluster.leaders()).get(shard, leader) != leader
+
+    await wait_until(has_new_leader)
     [stored] = await client.append("alice", [NewMessage(b"", blob_id=blob_id)])
     assert await client.fetch_body("alice", stored.message_id) == LARGE
     cluster.start(leader)
