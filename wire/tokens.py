@@ -143,6 +143,7 @@ def parse_mailbox_id(text: str) -> int:
     return _parse_id(text, "F", "mailbox")
 
 
+@functools.lru_cache(maxsize=4096)  # Clients list the same recent messages again and again.
 def format_message_id(number: int) -> str:
     return "M" + _encode_base32(number)
 
@@ -151,6 +152,7 @@ def parse_message_id(text: str) -> int:
     return _parse_id(text, "M", "message")
 
 
+@functools.lru_cache(maxsize=4096)
 def format_thread_id(number: int) -> str:
     return "T" + _encode_base32(number)
 

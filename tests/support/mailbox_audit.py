@@ -6,7 +6,7 @@ There is no repair command for these values, so they must always be correct.
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Iterable
+from collections.abc import Container, Iterable
 
 from cold_audit import audit_cold_storage
 from document_audit import audit_documents
@@ -22,17 +22,18 @@ _Position = tuple[int, int]
 _Members = dict[int, list[tuple[record_pb2.MessageRecord, record_pb2.MembershipRecord]]]
 
 
-def audit(view: View, bodies: Iterable[_Position]) -> None:
+def audit(view: View, bodies: Iterable[_Position], renamed: Container[str] = ()) -> None:
     """Raise AssertionError at the first stored value that a full scan does not confirm.
 
-    `bodies` must list the positions of all bodies that are stored locally.
+    `bodies` must list the positions of all bodies that are stored locally. The accounts in
+    `renamed` have kept their UIDs, and so skip those that were expunged before the rename.
     """
     references: Counter[_Position] = Counter()
     after = ""
     while True:
         page, after = queries.list_accounts(view, after, 2)
         for name, record in page:
-            references += _AccountAudit(view, name, record).run()
+            references += _AccountAudit(view, name, record, name in renamed).run()
         if not after:
             break
     references += _count_deleted_account_references(view)
@@ -113,8 +114,11 @@ def _count_deleted_account_references(view: View) -> Counter[_Position]:
 class _AccountAudit:
     """The audit of a single account."""
 
-    def __init__(self, view: View, name: str, account: record_pb2.AccountRecord) -> None:
+    def __init__(
+        self, view: View, name: str, account: record_pb2.AccountRecord, skips_uids: bool
+    ) -> None:
         self.view, self.name, self.account = view, name, account
+        self.skips_uids = skips_uids
         self.prefix = account_key_prefix(name)
         self.messages = [
             record_pb2.MessageRecord.FromString(value)
@@ -255,7 +259,7 @@ class _AccountAudit:
         )
         assert not present & set(vanished_uids), "a vanished UID is in use again"
         assert all(uid < mailbox.uid_next for uid in vanished_uids)
-        if not self.account.trimmed_modseq:
+        if not self.account.trimmed_modseq and not self.skips_uids:
             assert present | set(vanished_uids) == set(range(1, mailbox.uid_next))
 
     def check_thread_records(self) -> None:

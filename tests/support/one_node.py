@@ -80,7 +80,7 @@ class OneNode:
             policy=node.policy,
         )
 
-    def audit(self) -> None:
+    def audit(self, renamed: tuple[str, ...] = ()) -> None:
         """Audit all accounts that have ever existed on this node."""
         store = self._node._store
         view = store.view(SHARD)
@@ -93,7 +93,7 @@ class OneNode:
         stored_bodies |= {
             keys.parse_free_body(key)[1:] for key, _ in view.scan(free, keys.prefix_end(free))
         }
-        audit(view, stored_bodies)
+        audit(view, stored_bodies, renamed)
 
     def audit_documents(self) -> None:
         """Audit only the documents, which is much faster than a complete audit."""

@@ -65,7 +65,7 @@ def node(monkeypatch):
     running = ExpiringNode()
     try:
         yield running
-        running.audit()
+        running.audit(renamed=("hanna",))
     finally:
         running.close()
 

@@ -344,7 +344,9 @@ async def test_lost_mail_is_restored_to_many_accounts(site, names):
         await restore()
     site.target.map.shards[0].configuration_version = FORCED_VERSION
     result = await restore()
-    assert [(each.account_id, each.mailboxes) for each in result.accounts] == [("alice", 1)]
+    # Only --all reads the request IDs, which show that the mailbox has survived and was deleted.
+    recreated = 1 if names else 0
+    assert [(each.account_id, each.mailboxes) for each in result.accounts] == [("alice", recreated)]
     assert sorted(each.split()[0] for each in result.notes) == ["gone", "reused"]
     assert len(await client.list_mailboxes("reused")) == 1
 
