@@ -64,6 +64,7 @@ REPORT_RULES: Final[Mapping[DataKind, ReportRule]] = {
     documents.LOCKS: ReportRule.NOTHING,
     documents.JOURNAL: ReportRule.NOTHING,
     documents.RESTORE_MARKERS: ReportRule.NOTHING,
+    documents.RESTORE_MARK: ReportRule.NOTHING,
 }
 # The provisioning API keeps the replies to its requests among the records of the web process.
 _REQUEST_PREFIXES: Final = tuple(f"{each}/" for each in documents.WEB_REQUEST_COLLECTIONS)
