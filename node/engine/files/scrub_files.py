@@ -91,6 +91,7 @@ class FileCheck:
 
     def _check(self, file: int) -> Iterator[int]:
         name = self._path.name
+        modified_ns = os.fstat(file).st_mtime_ns
         if name.endswith(".log") or name.startswith("MANIFEST-"):
             yield from self._check_records(file)
         elif name == WATERMARK_FILE:
@@ -106,6 +107,9 @@ class FileCheck:
         is_protectable = name.endswith(".sst") or name.startswith("MANIFEST-")
         if is_protectable and os.access(parity.locate(self._path), os.F_OK):
             yield from self._check_parity(file)
+        if os.fstat(file).st_mtime_ns != modified_ns and not self._has_same_hash:
+            # A repair between the two reads makes the parity confirm a hash of damaged bytes.
+            self.fingerprint = None
 
     def _check_parity(self, file: int) -> Iterator[int]:
         if not self.problem and not self._has_same_hash:

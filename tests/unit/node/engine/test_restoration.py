@@ -448,6 +448,23 @@ def test_the_scrub_discards_a_damaged_parity_file(tmp_path, how):
     assert parity.locate(path).exists() == (how is None)
 
 
+@pytest.mark.usefixtures("contents")
+def test_the_scrub_keeps_no_hash_of_a_table_that_is_repaired_during_its_check(tmp_path):
+    """The next pass would take the repaired table for a damaged one."""
+    path = find_table(tmp_path, keys.STATE)
+    damage(path, "flipped")
+    os.utime(path, (0, 0))
+    first = FileCheck(path, None, settled_s=0)
+    steps = first.steps()
+    next(steps)
+    assert parity.restore(path) is RestoreOutcome.REPAIRED
+    list(steps)
+    second = FileCheck(path, first.fingerprint, settled_s=0)
+    list(second.steps())
+    assert not second.problem
+    assert second.fingerprint is not None
+
+
 def test_a_disk_that_fails_reads_does_not_make_a_file_irreparable(tmp_path, monkeypatch):
     """One bad sector is restored. If all reads fail, the error is raised, because it may pass."""
     path = tmp_path / "000007.sst"
