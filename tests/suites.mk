@@ -284,7 +284,7 @@ migration-model: $(VENV)
 
 .PHONY: identity-model
 identity-model: $(VENV)
-	@$(DRIVER) identity-model --seeds $(SEEDS) --seed $(or $(SEED),$(SEED0)) --workers $(WORKERS) $(if $(STEPS),--steps $(STEPS)) $(if $(BARE_BLOB_IDS),--bare-blob-ids)
+	@$(DRIVER) identity-model --seeds $(SEEDS) --seed $(or $(SEED),$(SEED0)) --workers $(WORKERS) $(if $(STEPS),--steps $(STEPS))
 
 .PHONY: readers
 readers: $(VENV)

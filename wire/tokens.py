@@ -25,6 +25,9 @@ from mailraft.wire import errors
 from mailraft.wire.varints import UINT64_MAX, decode_varints, encode_varint
 
 TOKEN_MAX_CHARS = 2_048  # A page token can hold an account id and the name of a document.
+# From feature level 10, the creation index of an account comes from the clock, and is at least
+# this. Before, it was a log index, which stays below it even after 255 forced recoveries.
+CLOCK_CREATION_INDEX_MIN = 1 << 48
 _VERSION = "1"
 _ETAG = "E"
 _INCARNATION = "I"
@@ -161,16 +164,31 @@ def parse_thread_id(text: str) -> int:
     return _parse_id(text, "T", "thread")
 
 
-def format_blob_id(index: int, ordinal: int) -> str:
-    """Format the ID of the body that has position `ordinal` in the log entry at `index`."""
-    return f"B{_encode_base32(index)}-{_encode_base32(ordinal)}"
+def format_blob_id(index: int, ordinal: int, creation_index: int = 0) -> str:
+    """Format the ID of the body that has position `ordinal` in the log entry at `index`.
+
+    The same position holds another body in another shard or cluster, so the ID ends with the
+    creation index of its account. An account from before feature level 10 keeps its shorter IDs.
+    """
+    return f"B{_encode_base32(index)}-{_encode_base32(ordinal)}{_format_owner(creation_index)}"
+
+
+@functools.lru_cache(maxsize=4096)
+def _format_owner(creation_index: int) -> str:
+    if creation_index < CLOCK_CREATION_INDEX_MIN:
+        return ""
+    return "-" + _encode_base32(creation_index)
 
 
 def parse_blob_id(text: str) -> tuple[int, int]:
-    index, dash, ordinal = text.partition("-")
-    if not dash:
+    """Return the log index and the ordinal in a blob ID, or raise ValueError."""
+    index, *others = text.split("-", 2)
+    if not others:
         raise ValueError(f"invalid blob id: {text!r}")
-    return _parse_id(index, "B", "blob"), _parse_id("B" + ordinal, "B", "blob")
+    ordinal, *owner = (_parse_id("B" + each, "B", "blob") for each in others)
+    if owner and owner[0] < CLOCK_CREATION_INDEX_MIN:
+        raise ValueError(f"invalid blob id: {text!r}")
+    return _parse_id(index, "B", "blob"), ordinal
 
 
 # ---- Page tokens ---------------------------------------------------------------------------------

@@ -133,9 +133,14 @@ class MessageConverter:
     """
 
     def __init__(
-        self, view: View, account_id: str, message_view: message_pb2.MessageView.ValueType
+        self,
+        view: View,
+        account_id: str,
+        creation_index: int,
+        message_view: message_pb2.MessageView.ValueType,
     ) -> None:
         self._view, self._account_id, self.message_view = view, account_id, message_view
+        self._creation_index = creation_index
         self._mailboxes: dict[int, tuple[str, int]] = {}
         self._verified_versions: set[tuple[tuple[int, int], ...]] = set()
 
@@ -153,7 +158,7 @@ class MessageConverter:
         """Convert a record into an empty field of a response, which saves copying the result."""
         body = record.body
         message.id, message.size_bytes = tokens.format_message_id(record.message), record.size_bytes
-        message.blob_id = tokens.format_blob_id(body.index, body.ordinal)
+        message.blob_id = tokens.format_blob_id(body.index, body.ordinal, self._creation_index)
         message.thread_id = tokens.format_thread_id(record.thread)
         if record.original_thread:
             message.original_thread_id = tokens.format_thread_id(record.original_thread)

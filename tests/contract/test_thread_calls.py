@@ -149,7 +149,7 @@ def test_an_unreadable_body_fails_only_its_message(desk, monkeypatch, error):
     read_local = blob_source.read_local
 
     def read_or_fail(replica, row, call):
-        if tokens.format_blob_id(row.index, row.ordinal) == broken.blob_id:
+        if blob_source.format_blob_id(row) == broken.blob_id:
             raise error("the cause")
         return read_local(replica, row, call)
 

@@ -151,7 +151,6 @@ _TABLE = (
         (
             *COUNTED_SEEDS,
             Option("steps", 6, "the number of the operator's steps for each seed"),
-            Option("bare-blob-ids", False, "present blob IDs without incarnations, which fails"),
         ),
         has_trial_per_seed=True,
     ),

@@ -71,10 +71,11 @@ async def assert_unchanged(
     after = [await take_snapshot(router, shard, account) for account in accounts]
     for account, (old, first), (new, last) in zip(accounts, before, after, strict=True):
         assert new == old, f"{account} has changed"
+        creation_index = tokens.decode_state(new.state).creation_index
         for index in range(first + 1, last + 1):
             for ordinal in ORDINALS:
                 assert not await _is_blob_readable(
-                    router, account, tokens.format_blob_id(index, ordinal)
+                    router, account, tokens.format_blob_id(index, ordinal, creation_index)
                 )
 
 

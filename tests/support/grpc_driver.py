@@ -279,7 +279,8 @@ class GrpcDriver:
 
     def fetch(self, account: str, blob: str) -> bytes | d.RejectedCall:
         async def read() -> bytes:
-            request = blob_pb2.GetBlobRequest(account_id=self.name(account), blob_id=blob_id(blob))
+            stored_id = self._get_numbering(account).to_node(blob_id(blob))
+            request = blob_pb2.GetBlobRequest(account_id=self.name(account), blob_id=stored_id)
             reply: blob_pb2.GetBlobResponse = await self._client._read(request, {})
             assert len(reply.content.raw) == reply.size_bytes
             return reply.content.raw

@@ -63,6 +63,9 @@ class IdNumbering:
         return message
 
     def _shift_id(self, text: str, sign: int) -> str:
+        if text.startswith("B") and self.incarnation and sign > 0:
+            _, creation_index = tokens.decode_incarnation(self.incarnation)
+            return tokens.format_blob_id(*tokens.parse_blob_id(text), creation_index)
         if not _ID.fullmatch(text) or text in ("M0", "T0", "F0", "F1"):
             return text
         offset = self.mailbox_offset if text[0] == "F" else self.message_offset

@@ -30,7 +30,8 @@ from mailraft.v1 import blob_pb2, message_service_pb2
 
 _EMPTY_ID: Final = "Bempty"  # The store has no empty blobs.
 _BLOB_ID: Final = re.compile(
-    r"(?:(?P<message>M[0-9a-v]+)|(?P<upload>B[0-9a-v]+-[0-9a-v]+)-(?P<hash>[0-9a-f]{32}))"
+    r"(?:(?P<message>M[0-9a-v]+)"
+    r"|(?P<upload>B[0-9a-v]+(?:-[0-9a-v]{1,13}){1,2})-(?P<hash>[0-9a-f]{32}))"
     r"(?P<parts>(?:_[0-9]{1,4}(?:-[0-9]{1,4}){0,32}){0,8})"
 )
 _MEMORY_FACTOR: Final = 5  # Parsing or encoding a message copies it.

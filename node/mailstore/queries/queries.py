@@ -73,6 +73,7 @@ class BodyRow:
     """The position of a stored body in the log, with its expected size and hash.
 
     For a blob that consists of several bodies, `parts` lists them in order, without hashes.
+    `creation_index` is that of the account in which the blob was looked up, and is part of its ID.
     """
 
     index: int
@@ -81,6 +82,7 @@ class BodyRow:
     stored_bytes: int
     sha256: bytes
     parts: tuple[BodyRow, ...] = ()
+    creation_index: int = 0
 
 
 # ---- Accounts ------------------------------------------------------------------------------------
@@ -356,34 +358,46 @@ def list_keywords(view: View, account_id: str, number: int) -> list[str]:
 # ---- Bodies --------------------------------------------------------------------------------------
 
 
-def get_body(view: View, account_id: str, index: int, ordinal: int) -> BodyRow:
+def get_body(
+    view: View, account_id: str, index: int, ordinal: int, account_record: KnownAccount = None
+) -> BodyRow:
     """Return the position, size and hash of a body that the account has access to.
 
     Raises BLOB_NOT_FOUND both for a missing body and for the body of another account.
     """
-    prefix = _require_account(view, account_id)
+    account = account_record or get_account(view, account_id)
+    prefix = account_key_prefix(account_id)
     stored = view.get(keys.blob(index, ordinal))
     if stored is None or view.get(keys.blob_access(prefix, index, ordinal)) is None:
-        raise MailstoreError(error_pb2.ERROR_REASON_BLOB_NOT_FOUND, "no such blob in this account")
+        raise blob_not_found_error()
     blob = record_pb2.BlobRecord.FromString(stored)
-    return _to_body_row(index, ordinal, blob)
+    return _to_body_row(index, ordinal, blob, account.creation_index)
+
+
+def blob_not_found_error() -> MailstoreError:
+    return MailstoreError(error_pb2.ERROR_REASON_BLOB_NOT_FOUND, "no such blob in this account")
 
 
 def get_message_body(
     view: View, account_id: str, number: int, account_record: KnownAccount = None
 ) -> BodyRow:
-    return locate_body(view, get_message(view, account_id, number, account_record))
+    account = account_record or get_account(view, account_id)
+    record = get_message(view, account_id, number, account)
+    return locate_body(view, record, account.creation_index)
 
 
-def locate_body(view: View, record: record_pb2.MessageRecord) -> BodyRow:
+def locate_body(view: View, record: record_pb2.MessageRecord, creation_index: int = 0) -> BodyRow:
     """Return the body of a message whose record is in the view, even if it is expunged."""
     position = record.body
     index, ordinal = position.index, position.ordinal
     if record.size_bytes > rules.UPLOAD_PART_MIN_BYTES:  # A smaller body cannot have several parts.
         stored = view.get(keys.blob(index, ordinal))
         assert stored is not None, f"body {index}/{ordinal} has no blob record"
-        return _to_body_row(index, ordinal, record_pb2.BlobRecord.FromString(stored))
-    return BodyRow(index, ordinal, record.size_bytes, record.stored_bytes, record.sha256)
+        blob = record_pb2.BlobRecord.FromString(stored)
+        return _to_body_row(index, ordinal, blob, creation_index)
+    return BodyRow(
+        index, ordinal, record.size_bytes, record.stored_bytes, record.sha256, (), creation_index
+    )
 
 
 def get_upload_parts(view: View, account_id: str, request_id: bytes) -> tuple[BodyRow, ...]:
@@ -410,9 +424,13 @@ def get_read_scope(
     )
 
 
-def _to_body_row(index: int, ordinal: int, blob: record_pb2.BlobRecord) -> BodyRow:
+def _to_body_row(
+    index: int, ordinal: int, blob: record_pb2.BlobRecord, creation_index: int
+) -> BodyRow:
     parts = _to_part_rows(blob.parts)
-    return BodyRow(index, ordinal, blob.size_bytes, blob.stored_bytes, blob.sha256, parts)
+    return BodyRow(
+        index, ordinal, blob.size_bytes, blob.stored_bytes, blob.sha256, parts, creation_index
+    )
 
 
 def _to_part_rows(stored: Iterable[record_pb2.BlobPart]) -> tuple[BodyRow, ...]:

@@ -38,6 +38,13 @@ inline string format_state_token(const AccountState& state) {
   return token;
 }
 
+inline string format_blob_id(const BodyPosition& body, uint64_t creation_index) {
+  constexpr uint64_t CLOCK_CREATION_INDEX_MIN = uint64_t(1) << 48;
+  string text = format_id('B', body.index) + format_id('-', body.ordinal);
+  if (creation_index >= CLOCK_CREATION_INDEX_MIN) text += format_id('-', creation_index);
+  return text;
+}
+
 inline RecipientResult to_recipient_result(const RecipientReply& recipient_reply) {
   const StoredMessage& stored = recipient_reply.message;
   vector<Membership> memberships;
@@ -46,7 +53,7 @@ inline RecipientResult to_recipient_result(const RecipientReply& recipient_reply
                       each.saved_ms, each.modseq});
   std::stable_sort(memberships.begin(), memberships.end(),
                    [](auto& a, auto& b) { return a.mailbox_id < b.mailbox_id; });
-  string blob_id = format_id('B', stored.body.index) + format_id('-', stored.body.ordinal);
+  string blob_id = format_blob_id(stored.body, recipient_reply.state.creation_index);
   return {format_id('M', stored.message), std::move(memberships),
           format_state_token(recipient_reply.state), std::move(blob_id),
           format_id('T', stored.thread)};

@@ -15,6 +15,7 @@ from typing import Final
 from mailraft.internal.v1 import command_pb2
 from mailraft.node.services import validate
 from mailraft.v1.account_pb2 import IdCounters
+from mailraft.wire import tokens
 
 # No account stores this many messages in a millisecond, so its numbers stay behind the clock.
 MESSAGES_PER_MS: Final = 1 << 10
@@ -46,7 +47,8 @@ def set_first_numbers(action: command_pb2.CreateAccount, source: IdCounters, now
     """Set the first numbers of a new account. `source` is empty unless the account is a copy."""
     message = now_ms * MESSAGES_PER_MS
     mailbox = FIRST_MAILBOX_MIN + now_ms % MAILBOX_CYCLE_MS
-    action.first_message = _raise_above(message, source.next_message, MESSAGE_MARGIN)
+    highest_message = max(source.next_message, tokens.CLOCK_CREATION_INDEX_MIN)
+    action.first_message = _raise_above(message, highest_message, MESSAGE_MARGIN)
     action.first_mailbox = _raise_above(mailbox, source.next_mailbox, MAILBOX_MARGIN)
 
 

@@ -25,7 +25,7 @@ from mailraft.node.mailstore.queries import queries
 from mailraft.node.mailstore.rights.delegate import Delegate
 from mailraft.node.replica import disk_reads
 from mailraft.node.replica.shard import Replica
-from mailraft.node.services import stale_routes
+from mailraft.node.services import stale_routes, validate
 from mailraft.node.services.base import BodyRepairHost, ColdStorageHost, HandlerCall
 from mailraft.node.services.writing.content import (
     INLINE_MAX_BYTES,
@@ -205,10 +205,25 @@ def decompress(replica: Replica, row: queries.BodyRow, stored: bytes) -> bytes:
     return decompressed
 
 
+def format_blob_id(row: queries.BodyRow) -> str:
+    return tokens.format_blob_id(row.index, row.ordinal, row.creation_index)
+
+
+def find_blob(
+    view: View, account_id: str, blob_id: str, account_record: queries.KnownAccount = None
+) -> queries.BodyRow:
+    """Return the blob that an ID names in an account, or raise BLOB_NOT_FOUND."""
+    index, ordinal = validate.parse_blob_id(blob_id)
+    row = queries.get_body(view, account_id, index, ordinal, account_record)
+    if format_blob_id(row) != blob_id:  # The ID is from another account or incarnation.
+        raise queries.blob_not_found_error()
+    return row
+
+
 def blob_corrupt_error(
     replica: Replica, row: queries.BodyRow, cause: str, location: str = "on this replica"
 ) -> errors.BlobCorruptError:
-    blob_id = tokens.format_blob_id(row.index, row.ordinal)
+    blob_id = format_blob_id(row)
     return errors.BlobCorruptError(
         f"blob {blob_id} is corrupt {location}: {cause}",
         detail=error_pb2.BlobCorrupt(blob_id=blob_id, replica_ids=[replica.replica]),
@@ -219,7 +234,7 @@ async def resolve_blob(
     replica: Replica,
     account_id: str,
     request_id: bytes,
-    position: tuple[int, int],
+    blob_id: str,
     client_derived: message_pb2.Derived | None,
     budget: DecompressionBudget,
     call: HandlerCall,
@@ -232,10 +247,11 @@ async def resolve_blob(
     blob is then described as in the first attempt, so that the state machine returns its stored
     reply. Raises BLOB_NOT_FOUND, BLOB_CORRUPT, or OVERLOADED if the call's budget is exhausted.
     """
+    position = validate.parse_blob_id(blob_id)
     body_position = record_pb2.BodyPosition(index=position[0], ordinal=position[1])
     with stale_routes.owning(replica, account_id, call):
         try:
-            row = await _find_accessible_blob(replica, account_id, position, call)
+            row = await _find_accessible_blob(replica, account_id, blob_id, call)
             if grantee_ids:  # Reading a hidden blob could fail in a way that reveals it.
                 view, prefix = replica.view, account_key_prefix(account_id)
                 Delegate.load(view, prefix, grantee_ids).require_blob(view, prefix, *position)
@@ -262,7 +278,7 @@ def _find_first_attempt_sha256(
 
 
 async def _find_accessible_blob(
-    replica: Replica, account_id: str, position: tuple[int, int], call: HandlerCall
+    replica: Replica, account_id: str, blob_id: str, call: HandlerCall
 ) -> queries.BodyRow:
     """Return the location of a blob that the account has access to.
 
@@ -270,9 +286,9 @@ async def _find_accessible_blob(
     applied all acknowledged writes yet.
     """
     try:
-        return queries.get_body(replica.view, account_id, *position)
+        return find_blob(replica.view, account_id, blob_id)
     except MailstoreError as rejection:
         if rejection.reason == error_pb2.ERROR_REASON_BAD_FIELD:
             raise
     point = await replica.read(common_pb2.CONSISTENCY_LINEARIZABLE, deadline_s=call.deadline_s)
-    return queries.get_body(point.view, account_id, *position)
+    return find_blob(point.view, account_id, blob_id)

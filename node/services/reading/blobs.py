@@ -11,7 +11,7 @@ from mailraft.node.services import read_levels, validate
 from mailraft.node.services.base import HandlerCall
 from mailraft.node.services.reading import blob_source
 from mailraft.v1 import blob_pb2 as pb
-from mailraft.wire import bodies, limits, tokens
+from mailraft.wire import bodies, limits
 
 PIECE_MAX_BYTES = 1024 * 1024
 
@@ -22,7 +22,7 @@ async def GetBlob(request: pb.GetBlobRequest, call: HandlerCall) -> pb.GetBlobRe
     # Assigning fields is faster than passing them to the constructor.
     response = pb.GetBlobResponse()
     response.served.CopyFrom(snapshot.served)
-    response.state, response.blob_id = snapshot.state, tokens.format_blob_id(row.index, row.ordinal)
+    response.state, response.blob_id = snapshot.state, blob_source.format_blob_id(row)
     response.size_bytes, response.offset_bytes, response.sha256 = row.size_bytes, begin, row.sha256
     length = min(request.length_bytes or PIECE_MAX_BYTES, PIECE_MAX_BYTES)
     if min(request.length_bytes or row.size_bytes, row.size_bytes - begin) > length:
@@ -85,7 +85,7 @@ async def DownloadBlob(
         header=pb.DownloadHeader(
             state=snapshot.state,
             served=snapshot.served,
-            blob_id=tokens.format_blob_id(row.index, row.ordinal),
+            blob_id=blob_source.format_blob_id(row),
             size_bytes=row.size_bytes,
             sha256=row.sha256,
             offset_bytes=request.offset_bytes,
@@ -108,8 +108,9 @@ async def _find_blob(
     snapshot = await read_levels.read_account(account_id, request.read_options, call)
     match request.WhichOneof("source"):
         case "blob_id":
-            position = validate.parse_blob_id(request.blob_id)
-            return snapshot, queries.get_body(snapshot.view, account_id, *position)
+            return snapshot, blob_source.find_blob(
+                snapshot.view, account_id, request.blob_id, snapshot.account
+            )
         case "message_id":
             number = validate.parse_message_id(request.message_id)
             return snapshot, queries.get_message_body(

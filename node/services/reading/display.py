@@ -19,13 +19,13 @@ from mailraft.node.mailstore.queries import queries
 from mailraft.node.services import convert, read_levels, validate
 from mailraft.node.services.base import HandlerCall
 from mailraft.node.services.mime import display_parts
-from mailraft.node.services.reading import display_headers, nested_messages
+from mailraft.node.services.reading import blob_source, display_headers, nested_messages
 from mailraft.node.services.reading.nested_messages import ReadablePart
 from mailraft.node.services.reading.part_reader import PartReader
 from mailraft.node.services.reading.structure import StructureService
 from mailraft.v1 import blob_pb2, message_pb2
 from mailraft.v1 import display_pb2 as pb
-from mailraft.wire import errors, limits, tokens
+from mailraft.wire import errors, limits
 from mailraft.wire.caches import BudgetedLruCache
 from mailraft.wire.fairness.slots import FairSlots
 
@@ -67,7 +67,7 @@ class DisplayHandler:
         """Decode a message that the caller may read."""
         view = reading.view
         converter = convert.MessageConverter(
-            view, request.account_id, message_pb2.MESSAGE_VIEW_FULL
+            view, request.account_id, row.creation_index, message_pb2.MESSAGE_VIEW_FULL
         )
         response = pb.GetDisplayMessageResponse(
             state=reading.state,
@@ -138,7 +138,7 @@ class DisplayHandler:
                 state=reading.state,
                 served=reading.served,
                 part=await self._describe(key, part, reader),
-                blob_id=tokens.format_blob_id(row.index, row.ordinal),
+                blob_id=blob_source.format_blob_id(row),
             )
             pieces = reader.read(part, PartDecoder(part.encoding), request.offset_bytes)
             is_long = part.body_size_bytes > limits.CHUNK_BYTES

@@ -152,7 +152,9 @@ def _read_page(
         lambda: _list_following(table, selected, position, newest_first=request.newest_first)
     )
     page_size = min(request.page_size or PAGE_SIZE_DEFAULT, PAGE_SIZE_MAX)
-    converter = convert.MessageConverter(turn.view, turn.account_id, convert.FULL)
+    converter = convert.MessageConverter(
+        turn.view, turn.account_id, turn.account.record.creation_index, convert.FULL
+    )
     members = []
     for number in table["number"][ordered[:page_size]].tolist():
         [record] = turn.read_records([number])

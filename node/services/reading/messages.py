@@ -65,9 +65,10 @@ async def GetMessage(request: pb.GetMessageRequest, call: HandlerCall) -> pb.Get
     snapshot = await read_levels.read_account(request.account_id, request.read_options, call)
     number = validate.parse_message_id(request.message_id)
     record = queries.get_message(snapshot.view, request.account_id, number, snapshot.account)
-    message = convert.MessageConverter(snapshot.view, request.account_id, message_view).to_proto(
-        record
+    converter = convert.MessageConverter(
+        snapshot.view, request.account_id, snapshot.account.creation_index, message_view
     )
+    message = converter.to_proto(record)
     if message_view == convert.HEADER:
         await HeaderReader(snapshot.replica, request.account_id, call).add_to(message)
     return pb.GetMessageResponse(state=snapshot.state, served=snapshot.served, message=message)
@@ -116,7 +117,9 @@ class _MessagePageReader:
         self._snapshot = snapshot
         self._view = view
         self._call = call
-        self._converter = convert.MessageConverter(view, request.account_id, message_view)
+        self._converter = convert.MessageConverter(
+            view, request.account_id, snapshot.account.creation_index, message_view
+        )
         self.response = pb.BatchGetMessagesResponse(state=snapshot.state, served=snapshot.served)
         self.next_position = 0
 
@@ -217,7 +220,9 @@ class _MessagePageReader:
                 if located and (left_bytes < 0 or len(located) == limits.BODY_PAGE_MESSAGES_MAX):
                     self.next_position = index
                     break
-                located[index] = queries.locate_body(self._view, record)
+                located[index] = queries.locate_body(
+                    self._view, record, self._snapshot.account.creation_index
+                )
             rows.append((index, message))
             if not len(rows) % _CHUNK_MESSAGES:
                 await self._yield_to_others()
@@ -353,7 +358,9 @@ class ListingHandler:
                     cursor,
                     snapshot.account,
                 )
-            converter = convert.MessageConverter(view, request.account_id, message_view)
+            converter = convert.MessageConverter(
+                view, request.account_id, snapshot.account.creation_index, message_view
+            )
             converter.add_mailbox(record)
             serialized_messages = await self._serialize_page(page, converter, view, call)
         response = pb.ListMessagesResponse()

@@ -271,7 +271,10 @@ def _add_rows(
             threads.find_trash(turn.account),
         )
         totals = yield from turn.index.compute(summarize)
-    converter = convert.MessageConverter(turn.view, turn.account_id, request.view or convert.FULL)
+    creation_index = turn.account.record.creation_index
+    converter = convert.MessageConverter(
+        turn.view, turn.account_id, creation_index, request.view or convert.FULL
+    )
     budget = ResponseBudget()
     for start in range(0, len(rows), _CHUNK_ROWS):
         if turn.should_pause():

@@ -72,7 +72,9 @@ async def ListExpungedMessages(
     response = message_service_pb2.ListExpungedMessagesResponse(
         state=snapshot.state, served=snapshot.served
     )
-    converter = convert.MessageConverter(snapshot.view, account_id, convert.ENVELOPE)
+    converter = convert.MessageConverter(
+        snapshot.view, account_id, snapshot.account.creation_index, convert.ENVELOPE
+    )
     rows = undelete.scan_expunged(snapshot.view, prefix, mailbox, position)
     budget = ResponseBudget()
     jumps = ClockJumps.read(snapshot.view, call.node.wall_ms())

@@ -311,7 +311,10 @@ def _fill_page(
     if request.uids_only:
         return _FilledPage(response, results, _add_uids(results, response.uid_ranges))
     message_view = validate.resolve_view(request.view)
-    to_proto = convert.MessageConverter(view, request.account_id, message_view).to_proto
+    creation_index = snapshot.account.creation_index
+    to_proto = convert.MessageConverter(
+        view, request.account_id, creation_index, message_view
+    ).to_proto
     return _FilledPage(response, results, _add_messages(results, to_proto, response.messages))
 
 

@@ -16,7 +16,7 @@ from mailraft.node.services.mime import parts as mime
 from mailraft.node.services.reading import blob_source, line_ends
 from mailraft.node.services.writing.content import INLINE_MAX_BYTES
 from mailraft.v1 import blob_pb2 as pb
-from mailraft.wire import errors, tokens
+from mailraft.wire import errors
 from mailraft.wire.fairness.account_shares import current_account
 from mailraft.wire.fairness.slots import FairSlots
 from mailraft.wire.memory import process_budget
@@ -48,7 +48,7 @@ class StructureService:
         response = pb.GetStructureResponse(
             state=reading.state,
             served=reading.served,
-            blob_id=tokens.format_blob_id(row.index, row.ordinal),
+            blob_id=blob_source.format_blob_id(row),
         )
         if isinstance(call.node, ColdStorageHost) and call.node.cold_reader.is_configured:
             response.cold = cold_rows.read_body(reading.view, row.index, row.ordinal) is not None

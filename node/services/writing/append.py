@@ -67,7 +67,7 @@ async def AppendMessages(
                     replica,
                     request.account_id,
                     request.request_id,
-                    validate.parse_blob_id(requested.blob_id),
+                    requested.blob_id,
                     derived,
                     budget,
                     call,
@@ -100,16 +100,23 @@ async def AppendMessages(
     response = pb.AppendMessagesResponse(state=result.state, served=result.served)
     if document_changes:
         response.document_etag = documents.make_new_etag(result)
-    for stored in result.reply.append.messages:
+    await _add_stored_messages(response, result.reply, call)
+    return response
+
+
+async def _add_stored_messages(
+    response: pb.AppendMessagesResponse, reply: command_pb2.Reply, call: HandlerCall
+) -> None:
+    creation_index = reply.state.creation_index
+    for stored in reply.append.messages:
         await call.step.checkpoint()
         response_message = response.messages.add(
             message_id=tokens.format_message_id(stored.message),
-            blob_id=tokens.format_blob_id(stored.body.index, stored.body.ordinal),
+            blob_id=tokens.format_blob_id(stored.body.index, stored.body.ordinal, creation_index),
             thread_id=tokens.format_thread_id(stored.thread),
             size_bytes=stored.size_bytes,
         )
         convert.add_memberships(response_message.memberships, stored.memberships)
-    return response
 
 
 def _build_action(

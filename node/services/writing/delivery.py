@@ -129,7 +129,7 @@ def _group_commands(
     if (
         level.is_accepted_level
         or tracing.recorded_traceparent()
-        or any([part.blob or part.delivery.traceparent for part in parts])  # noqa: C419 - faster
+        or any([part.blob_id or part.delivery.traceparent for part in parts])  # noqa: C419 - faster
     ):
         return [[part] for part in parts]
     by_shard: defaultdict[Replica, list[DeliveryCommand]] = defaultdict(list)
@@ -167,8 +167,8 @@ async def _commit(
     """Commit one group of commands, and record each recipient's outcome in its result."""
     first = parts[0]
     try:
-        if first.blob is not None:
-            await resolve_blob(first, first.blob, budget, call)
+        if first.blob_id:
+            await resolve_blob(first, budget, call)
         with tracing.span(
             "commit",
             {"shard": first.replica.group, "node": call.node.node_name},
@@ -198,7 +198,7 @@ def _fill_results(
         elif outcome.is_pending:
             for result in part.results:
                 result.served.CopyFrom(outcome.served)
-        elif part.blob is not None:
+        elif part.blob_id:
             part.results[0].CopyFrom(
                 to_success_result(outcome.reply.append.messages[0], outcome.reply.state)
             )

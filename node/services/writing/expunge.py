@@ -86,7 +86,10 @@ async def UndeleteMessages(
         unknown_ids += map(tokens.format_message_id, outcome.not_found)
     # `more` depends only on the command's stored reply, so a retry gets the same response.
     count = len(outcome.messages) + len(outcome.not_found)
-    converter = convert.MessageConverter(replica.view, request.account_id, convert.BASIC)
+    creation_index = tokens.decode_state(state).creation_index
+    converter = convert.MessageConverter(
+        replica.view, request.account_id, creation_index, convert.BASIC
+    )
     return pb.UndeleteMessagesResponse(
         state=state,
         served=served,

@@ -78,14 +78,14 @@ def report_counters(result: pb.RecipientResult, account: record_pb2.AccountRecor
 
 
 def _list_account_ids(part: DeliveryCommand) -> list[str]:
-    if part.blob is not None:
+    if part.blob_id:
         return [part.command.append.account_id]
     return [each.account_id for each in part.command.deliver.recipients[:]]
 
 
 def _remove_recipient(part: DeliveryCommand, index: int, error: errors.MailraftError) -> None:
     set_error([part.results.pop(index)], error)
-    if part.blob is None:
+    if not part.blob_id:
         del part.command.deliver.recipients[index]
 
 

@@ -34,7 +34,7 @@ def to_success_result(
     result, body = pb.RecipientResult(), stored.body
     result.message_id = tokens.format_message_id(stored.message)
     result.thread_id = tokens.format_thread_id(stored.thread)
-    result.blob_id = tokens.format_blob_id(body.index, body.ordinal)
+    result.blob_id = tokens.format_blob_id(body.index, body.ordinal, state.creation_index)
     result.state = convert.to_state_token(state)
     convert.add_memberships(result.memberships, stored.memberships)
     return result

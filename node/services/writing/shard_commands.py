@@ -36,7 +36,7 @@ class DeliveryCommand:
     command: command_pb2.Command
     compressed: tuple[bytes, ...] = ()
     # A stored blob that the only recipient references instead of inline content.
-    blob: tuple[int, int] | None = None
+    blob_id: str = ""
     results: list[pb.RecipientResult] = field(default_factory=list)
 
 
@@ -61,7 +61,8 @@ async def build_commands(
             targets = validate.parse_targets(requested.targets, "targets")
             keywords = validate.normalize_keywords(requested.keywords, "keywords")
             replica = mutations.require_leader(account_id, call)
-            blob = validate.parse_blob_id(requested.blob_id) if requested.blob_id else None
+            if blob_id := requested.blob_id:
+                validate.parse_blob_id(blob_id)
             recipient = command_pb2.DeliverRecipient()
             if requested.incarnation:
                 await incarnations.require(
@@ -75,9 +76,11 @@ async def build_commands(
             recipient.targets.extend(targets)
         if keywords:
             recipient.keywords.extend(keywords)
-        if blob is not None:
+        if blob_id:
             command = _build_append_command(delivery, recipient, call)
-            parts.append(DeliveryCommand(replica, delivery, command, blob=blob, results=[result]))
+            parts.append(
+                DeliveryCommand(replica, delivery, command, blob_id=blob_id, results=[result])
+            )
             continue
         if content is None:
             derived = delivery.derived if delivery.HasField("derived") else None
@@ -145,7 +148,7 @@ def split(part: DeliveryCommand) -> list[DeliveryCommand]:
 
 
 async def resolve_blob(
-    part: DeliveryCommand, blob: tuple[int, int], budget: DecompressionBudget, call: HandlerCall
+    part: DeliveryCommand, budget: DecompressionBudget, call: HandlerCall
 ) -> None:
     """Complete the command of a recipient that references a stored blob.
 
@@ -157,7 +160,7 @@ async def resolve_blob(
         part.replica,
         append.account_id,
         delivery.request_id,
-        blob,
+        part.blob_id,
         delivery.derived if delivery.HasField("derived") else None,
         budget,
         call,

@@ -139,10 +139,13 @@ class _UploadStream:
                 await self._resume(outcome.offset_bytes)
             committed = await self._receive(requests)
             outcome = mutations.unwrap_reply(committed).upload
+        state = mutations.unwrap_reply(committed).state
         return pb.UploadBlobResponse(
-            state=convert.to_state_token(mutations.unwrap_reply(committed).state),
+            state=convert.to_state_token(state),
             served=await self._level.wait_until_met(self._replica, committed, self._make_call()),
-            blob_id=tokens.format_blob_id(outcome.blob.index, outcome.blob.ordinal),
+            blob_id=tokens.format_blob_id(
+                outcome.blob.index, outcome.blob.ordinal, state.creation_index
+            ),
             size_bytes=header.size_bytes,
             expires_time_ms=outcome.expires_ms,
         )
@@ -186,7 +189,9 @@ class _UploadStream:
             if (message.size_bytes, message.sha256) == (header.size_bytes, header.sha256):
                 return pb.UploadBlobResponse(
                     state=convert.to_state_token(reply.state),
-                    blob_id=tokens.format_blob_id(message.body.index, message.body.ordinal),
+                    blob_id=tokens.format_blob_id(
+                        message.body.index, message.body.ordinal, reply.state.creation_index
+                    ),
                     size_bytes=header.size_bytes,
                 )
         return None

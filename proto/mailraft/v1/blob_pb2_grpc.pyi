@@ -8,8 +8,8 @@ it fails with BLOB_NOT_FOUND. An upload is never skipped because its hash is alr
 knowing a hash would then give access to another user's message. The bytes that are read are
 always exactly the bytes that were stored, and a range is a slice of them.
 
-A blob_id is valid only in one incarnation of its account. After a rename, or a restore that
-copies the account, it may name another blob, so pass `incarnation` with a blob_id that you saved.
+A rename, or a restore that copies the account, gives its blobs new IDs. Below feature level 10,
+an old blob_id may then name another blob, so pass `incarnation` with one that you saved.
 """
 
 from collections import abc as _abc

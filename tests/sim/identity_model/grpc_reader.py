@@ -34,7 +34,7 @@ class GrpcReader:
         self._account = account
         self.folders: dict[str, mailbox_pb2.Mailbox] = {}
         self.subjects: dict[str, str] = {}
-        self._blob_ids: set[tuple[str, str]] = set()
+        self._blob_ids: set[str] = set()
         self._objects: dict[str, object] = {}
 
     async def read(self) -> None:
@@ -61,7 +61,6 @@ class GrpcReader:
         name = self._account.name
         stored = await self._client.get_account(name)
         self._record("gRPC incarnation", stored.incarnation, f"account {self._account.creation}")
-        blob_scope = "" if self._registry.has_bare_blob_ids else stored.incarnation
         for folder in await self._client.list_mailboxes(name):
             self.folders[folder.id] = folder
             self._objects[folder.id] = folder.name
@@ -75,8 +74,8 @@ class GrpcReader:
                 self._objects[message.id] = (subject, [e.mailbox_id for e in message.memberships])
                 self._record("gRPC message ID", message.id, subject)
                 self._record("gRPC thread ID", message.thread_id, identify_thread(subject))
-                self._record("gRPC blob ID", (blob_scope, message.blob_id), subject)
-                self._blob_ids.add((blob_scope, message.blob_id))
+                self._record("gRPC blob ID", message.blob_id, subject)
+                self._blob_ids.add(message.blob_id)
         return (await self._client.list_messages(name)).state
 
     async def _look_up_messages(self) -> None:
@@ -112,19 +111,16 @@ class GrpcReader:
     async def _look_up_blobs(self) -> None:
         # The blob of an expunged message can still be read, although no listing has it.
         name = self._account.name
-        for incarnation, blob_id in self._list_ids("gRPC blob ID"):
-            if (incarnation, blob_id) in self._blob_ids:
+        for blob_id in self._list_ids("gRPC blob ID"):
+            if blob_id in self._blob_ids:
                 continue
-            client = (
-                self._client.for_incarnation(name, incarnation) if incarnation else self._client
-            )
-            download = client.download(name, "", blob_id=blob_id)
+            download = self._client.download(name, "", blob_id=blob_id)
             try:
                 raw = b"".join([chunk async for chunk in download])
             except (errors.AccountNotFoundError, errors.BlobNotFoundError):
                 self._registry.counts["IDs refused"] += 1
             else:
-                self._record("gRPC blob ID", (incarnation, blob_id), read_subject(raw))
+                self._record("gRPC blob ID", blob_id, read_subject(raw))
 
     async def _look_up_incarnations(self) -> None:
         name = self._account.name

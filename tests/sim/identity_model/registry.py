@@ -67,10 +67,7 @@ class IdRegistry:
     therefore recorded for both.
     """
 
-    def __init__(self, counts: Counter[str], *, has_bare_blob_ids: bool = False) -> None:
-        # A gRPC blob ID is a position in a shard's log, so another incarnation can have it too.
-        # The clients therefore present it with its incarnation, unless this is set.
-        self.has_bare_blob_ids = has_bare_blob_ids
+    def __init__(self, counts: Counter[str]) -> None:
         self.counts = counts
         self.violations: dict[str, str] = {}  # This holds the first violation for each kind of ID.
         self.step = ""

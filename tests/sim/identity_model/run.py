@@ -45,7 +45,7 @@ async def run_history(directory: Path, seed: int, steps: int, registry: IdRegist
 async def run(trial: Trial) -> None:
     """Run the history of one seed."""
     logging.disable(logging.WARNING)
-    registry = IdRegistry(trial.counts, has_bare_blob_ids=trial.options.bare_blob_ids)
+    registry = IdRegistry(trial.counts)
     with start_nodes_quickly():
         violations = await run_history(trial.directory, trial.seed, trial.options.steps, registry)
     trial.fail(*violations)

@@ -8,6 +8,7 @@ import pytest
 
 from damage_sweep import BackedUpSite, run_target
 from mailraft.accounts.renaming.account import rename_account
+from mailraft.client import NewMessage, Recipient
 from mailraft.client.calls import INBOX_ID
 from mailraft.cluster.backup.format.store import DirectoryStore
 from mailraft.cluster.backup.restoring.restore import restore_account, restore_cluster
@@ -18,7 +19,7 @@ from mailraft.node.mailstore.accounts.account_change import account_key_prefix
 from mailraft.node.server import NodeServer
 from mailraft.node.services.accounts import first_ids
 from mailraft.v1.account_pb2 import IdCounters
-from mailraft.wire import errors, feature_levels
+from mailraft.wire import errors, feature_levels, tokens
 from site_builder import InProcessSite
 
 ANN, AMY = "ann", "amy"
@@ -54,7 +55,7 @@ async def list_ids(client, name):
     for mailbox in await client.list_mailboxes(name):
         ids.add(mailbox.id)
         async for each in client.iter_messages(name, mailbox.id):
-            ids |= {each.id, each.thread_id}
+            ids |= {each.id, each.thread_id, each.blob_id}
     return ids - {INBOX_ID}
 
 
@@ -104,6 +105,38 @@ async def test_a_rebuilt_cluster_has_new_ids(tmp_path, level):
             found.append(await add_objects(client, ANN, "a"))
     assert not found[0] & found[1]
     assert ({"M1", "T1", "F2"} <= found[0]) == (level < feature_levels.UNIQUE_IDS)
+
+
+@pytest.mark.parametrize("level", [feature_levels.RELEASED_LEVEL, feature_levels.UNIQUE_IDS])
+async def test_a_saved_blob_id_names_nothing_in_a_rebuilt_cluster(tmp_path, level):
+    """The same position of the log holds other mail there, which no call may reach by that ID."""
+    async with InProcessSite(tmp_path / "trial", feature_level=level) as site:
+        client = site.connect()
+        await client.create_account(ANN)
+        (saved,) = await client.append(ANN, [b"Subject: old\r\n\r\n"])
+    async with InProcessSite(tmp_path / "final", feature_level=feature_levels.UNIQUE_IDS) as site:
+        client = site.connect()
+        await client.create_account(ANN)
+        (other,) = await client.append(ANN, [b"Subject: new\r\n\r\n"])
+        creation_index = tokens.decode_state((await client.list_messages(ANN)).state).creation_index
+        _, _, old_owner = saved.blob_id.partition("-")[2].partition("-")
+        position = tokens.parse_blob_id(other.blob_id)
+        assert other.blob_id == tokens.format_blob_id(*position, creation_index)
+        stale = "-".join(filter(None, (tokens.format_blob_id(*position), old_owner)))
+        with pytest.raises(errors.BlobNotFoundError):
+            await anext(client.download(ANN, "", blob_id=stale))
+        with pytest.raises(errors.BlobNotFoundError):
+            await client.append(ANN, [NewMessage(blob_id=stale)])
+        with pytest.raises(errors.BlobNotFoundError):
+            await client.deliver(b"", to=[Recipient(ANN, blob_id=stale)])
+        await client.append(ANN, [NewMessage(blob_id=other.blob_id)])
+
+
+def test_a_clock_of_1970_gives_the_creation_index_of_a_new_account():
+    """Otherwise the account would have the blob IDs of an earlier feature level."""
+    action = command_pb2.CreateAccount()
+    first_ids.set_first_numbers(action, IdCounters(), 1_000)
+    assert action.first_message >= tokens.CLOCK_CREATION_INDEX_MIN
 
 
 async def test_a_forced_recovery_raises_the_counters_of_accounts_and_tombstones(site):

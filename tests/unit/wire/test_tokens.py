@@ -94,12 +94,19 @@ def test_invalid_id_is_rejected(
         make(-1)
 
 
-@given(UINT64, UINT64)
-def test_blob_id_round_trips(index: int, ordinal: int) -> None:
+@given(UINT64, UINT64, UINT64)
+def test_blob_id_round_trips(index: int, ordinal: int, creation_index: int) -> None:
     """A blob ID round-trips its log index and ordinal, and is a valid JMAP ID."""
-    text = tokens.format_blob_id(index, ordinal)
+    text = tokens.format_blob_id(index, ordinal, creation_index)
     assert tokens.parse_blob_id(text) == (index, ordinal)
     assert JMAP_ID.fullmatch(text)
+
+
+def test_the_blob_ids_of_an_earlier_account_stay_the_same() -> None:
+    """Its creation index is a log index, whose upper bits count at most 255 forced recoveries."""
+    highest = (256 << 40) - 1
+    assert tokens.format_blob_id(9, 1, highest) == "B9-1"
+    assert tokens.format_blob_id(9, 1, highest + 1) == "B9-1-8000000000"
 
 
 @pytest.mark.parametrize("text", ["", "B", "B1", "B1-", "B-1", "B1-01", "M1-0", "B1-0-0", "b1-0"])

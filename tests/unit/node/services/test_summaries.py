@@ -101,7 +101,7 @@ def make_record(number: int) -> bytes:
 
 def serialize_and_decode(summaries_: SummaryCache, view: Any, number: int) -> message_pb2.Message:
     """Serialize a message through the cache, and return it as a client would decode it."""
-    converter = convert.MessageConverter(view, ALICE, message_pb2.MESSAGE_VIEW_BASIC)
+    converter = convert.MessageConverter(view, ALICE, 0, message_pb2.MESSAGE_VIEW_BASIC)
     [encoded] = summaries_.serialize([make_record(number)], converter, 0)
     reply = message_service_pb2.ListMessagesResponse.FromString(encoded)
     [message] = reply.messages
