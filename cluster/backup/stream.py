@@ -26,6 +26,7 @@ from mailraft.cluster.backup.format.envelope import DamagedBackupError
 from mailraft.cluster.backup.format.forced_marks import write_forced_marks
 from mailraft.cluster.backup.format.history import compute_history
 from mailraft.cluster.backup.format.manifest import BackupManifest, list_intact_backups
+from mailraft.cluster.backup.format.outage_mark import delete_outage_mark, write_outage_mark
 from mailraft.cluster.backup.format.store import BackupStore, StoreBusyError, StoreUnavailableError
 from mailraft.cluster.backup.node_client import BackupNodeClient, LogRead
 from mailraft.cluster.backup.ownership import StoreOwnership, StoreSharedError
@@ -127,6 +128,10 @@ class LogArchiver:
     # The monotonic times up to which each shard is buffered, and up to which it is stored.
     _read_s: dict[int, float] = field(default_factory=dict)
     _archived_s: dict[int, float] = field(default_factory=dict)
+    # The shards whose last response reached the end of their log, and those that do not respond.
+    _caught_up: set[int] = field(default_factory=set)
+    _silent: set[int] = field(default_factory=set)
+    _has_outage_mark: bool | None = None  # At first, the store may have that of an earlier run.
 
     def __post_init__(self) -> None:
         cluster_id = self.nodes.map.cluster_id
@@ -296,6 +301,21 @@ class LogArchiver:
                 await self._confirm_and_flush()
             if skipped:
                 await self._skip_gaps(skipped)
+            await self._update_outage_mark()
+
+    async def _update_outage_mark(self) -> None:
+        """Mark the archive as complete for as long as the whole cluster is down."""
+        groups = set(self.nodes.groups)
+        cluster_id = self._archive.cluster_id
+        if not groups <= self._silent:
+            if self._has_outage_mark is not False and self._caught_up:
+                await call_store(self.store, delete_outage_mark, self.store, cluster_id)
+                self._has_outage_mark = False
+        elif groups <= self._caught_up and not self._gap_ends and not self._has_outage_mark:
+            await self._confirm_and_flush(force_head=True)
+            positions = self._archive.positions
+            await call_store(self.store, write_outage_mark, self.store, cluster_id, positions)
+            self._has_outage_mark = True
 
     async def _find_forced(self, reads: dict[int, LogRead]) -> None:
         """Update `_forced`, and mark each new forced recovery in the store."""
@@ -428,6 +448,9 @@ class LogArchiver:
         # The next run needs the buffered entries again if this one cannot store them.
         archived_index = index - len(self._buffered.get(group, ()))
         self._unreadable.discard(group)
+        self._silent.discard(group)
+        was_caught_up = group in self._caught_up
+        self._caught_up.discard(group)
         try:
             read = await self.nodes.read_log(
                 group, index, self.bytes_per_s, bytes_max=bytes_max, archived_index=archived_index
@@ -436,6 +459,10 @@ class LogArchiver:
             self._failed[group] = str(error)
             if isinstance(error, errors.DataLossError):
                 self._unreadable.add(group)
+            if isinstance(error, errors.UnavailableError | errors.DeadlineExceededError):
+                self._silent.add(group)
+                if was_caught_up:
+                    self._caught_up.add(group)
             return None
         if _get_read_history(read) < self._get_archived_history(group):
             self._failed[group] = (
@@ -469,6 +496,7 @@ class LogArchiver:
         # A replica that lags behind the archive cannot show that the archive is current.
         elif read.applied_index == index:
             self._read_s[group] = read_s
+            self._caught_up.add(group)
             # The stored time of an idle shard may be old enough for an alarm after a restart.
             if group not in self._buffered:
                 self._archived_s[group] = read_s

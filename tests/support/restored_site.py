@@ -8,6 +8,7 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 from cli_runner import run_line
 from mailraft.client import AsyncClient, Consistency
@@ -19,6 +20,7 @@ from mailraft.cluster.control.member import ClusterMember
 from mailraft.cluster.control.meta import state
 from mailraft.node.engine.disk_space import DiskReserve
 from mailraft.v1 import cluster_pb2
+from mailraft.wire import errors
 from mailraft.wire.credentials import Insecure
 from site_builder import InProcessSite
 from waiting import wait_until
@@ -62,8 +64,11 @@ class ControlledSite(InProcessSite):
         await self.run(f"backup create --store {self.store_path}")
 
     @asynccontextmanager
-    async def archive(self) -> AsyncIterator[None]:
-        """Take a base backup, and archive the log of what the block does."""
+    async def archive(self, *, sees_outage: bool = True) -> AsyncIterator[None]:
+        """Take a base backup, and archive the log of what the block does.
+
+        With `sees_outage`, the service finally gets no response, as if the cluster were lost.
+        """
         client = self.client
         async with BackupNodeClient(
             await client.cluster_map(), Insecure(), client.cluster_map
@@ -74,6 +79,10 @@ class ControlledSite(InProcessSite):
             await nodes.refresh_map()
             await stream.step()
             stream.flush()
+            if sees_outage:
+                outage = errors.UnavailableError("no node responds")
+                with patch.object(BackupNodeClient, "read_log", side_effect=outage):
+                    await stream.archive_remaining()
 
     def get_map(self, number: int = 1) -> cluster_pb2.ClusterMap:
         """Return a node's current cluster map."""

@@ -146,7 +146,7 @@ class BackupInstallation:
         if reader.at_ms is not None or reader.backup:
             return True
         has_loss = any(each.notes or each.failure for each in sources)
-        return has_loss or not await call_in_thread(reader.has_current_log)
+        return has_loss or not await call_in_thread(reader.has_complete_log)
 
     async def _describe_uid_validity(self, history: NewHistory) -> str:
         if history.renews_uid_validity:
@@ -160,8 +160,9 @@ class BackupInstallation:
             )
         end = format_time(await call_in_thread(self._reader.find_archive_end_ms))
         return (
-            f"folders keep their UIDVALIDITY, because the log is archived until {end}; "
-            "if the cluster received mail after that, restore with --new-uidvalidity"
+            "folders keep their UIDVALIDITY, because the backup service had the whole log when the "
+            f"cluster stopped responding at {end}; if the cluster received mail after that, "
+            "restore with --new-uidvalidity"
         )
 
     async def _begin_with_new_shards(

@@ -13,6 +13,7 @@ from mailraft.cluster.backup.concurrency import call_in_thread
 from mailraft.cluster.backup.format.archive import read_head
 from mailraft.cluster.backup.format.envelope import DamagedBackupError
 from mailraft.cluster.backup.format.manifest import BackupManifest, SlotOwner
+from mailraft.cluster.backup.format.outage_mark import ends_with_outage
 from mailraft.cluster.backup.format.store import BackupStore, NotStoredError
 from mailraft.cluster.backup.restoring.account import iter_account_ids
 from mailraft.cluster.backup.restoring.account_restore import check_none_lost
@@ -128,8 +129,10 @@ class BackupReader:
         space = TemporarySpace.choose(self.scratch_directory, SCRATCH_OPTION)
         space.require(sum(sizes[-CONCURRENT_SHARDS:]), "the metadata of the shards")
 
-    def has_current_log(self) -> bool:
-        """Return whether the backup service was still archiving after the newest backup."""
+    def has_complete_log(self) -> bool:
+        """Return whether the backup service archived the log until the cluster was lost."""
+        if not ends_with_outage(self.store, self.cluster_id):
+            return False
         return self.find_archive_end_ms() >= self.find_manifest().began_ms
 
     def find_archive_end_ms(self) -> int:

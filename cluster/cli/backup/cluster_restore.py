@@ -62,7 +62,7 @@ async def restore_cluster(
         typer.Option(
             "--new-uidvalidity/--keep-uidvalidity",
             help="Whether IMAP clients may have mail that the backup lacks. Default: a new "
-            "UIDVALIDITY, unless the latest state is restored from an intact log archive.",
+            "UIDVALIDITY, unless the backup service archived the log until the cluster was lost.",
             show_default=False,
         ),
     ] = None,

@@ -22,10 +22,14 @@ from tests.system.backup.test_backup import wait_until_archived
 
 import commands
 from mailraft.client.ids import RequestIdGenerator
+from mailraft.cluster.backup.format.manifest import find_only_cluster
+from mailraft.cluster.backup.format.outage_mark import ends_with_outage
+from mailraft.cluster.backup.format.store import DirectoryStore
 from mailraft.cluster.local import ports
 from mailraft.cluster.local.cluster import LocalCluster, LocalOptions
 from mailraft.passwords import hashes as passwords
 from recorded_account import now_ms
+from waiting import wait_until
 
 pytestmark = [
     pytest.mark.slow,
@@ -68,7 +72,9 @@ class RestoredSite:
         await commands.run("backup", "create", *self._list_options(cluster))
 
     @asynccontextmanager
-    async def stream_backup(self, cluster: LocalCluster) -> AsyncIterator[None]:
+    async def stream_backup(
+        self, cluster: LocalCluster, *, outlives_cluster: bool = False
+    ) -> AsyncIterator[None]:
         """Run `backup stream`, and kill it once it has archived the writes of the block."""
         log = self._directory / "stream.log"
         stream = commands.BackgroundCommand(log, "backup", "stream", *self._list_options(cluster))
@@ -76,16 +82,20 @@ class RestoredSite:
             await wait_until_archived(self._store, now_ms())
             yield
             await wait_until_archived(self._store, now_ms())
+            if outlives_cluster:
+                cluster.kill_all_nodes()
+                store = DirectoryStore(self._store)
+                await wait_until(lambda: ends_with_outage(store, find_only_cluster(store)), 60)
             assert stream.running, log.read_text()
         finally:
             stream.kill()
 
     @asynccontextmanager
-    async def run_restored(self, *options: str) -> AsyncIterator[LocalCluster]:
+    async def run_restored(self) -> AsyncIterator[LocalCluster]:
         """Yield a new cluster into which the backup has been restored."""
         async with LocalCluster(self._directory / "restored", self._options) as cluster:
             await cluster.wait_ready()
-            print(await commands.run("restore", "cluster", *self._list_options(cluster), *options))
+            print(await commands.run("restore", "cluster", *self._list_options(cluster)))
             yield cluster
 
     def _list_options(self, cluster: LocalCluster) -> list[str]:
@@ -122,7 +132,7 @@ async def test_clients_continue_and_download_nothing_again(tmp_path: Path) -> No
         assert downloads == {name: list(subjects) for name in clients}
 
     request_id = RequestIdGenerator().next()
-    async with site.run_original() as cluster, site.stream_backup(cluster):
+    async with site.run_original() as cluster, site.stream_backup(cluster, outlives_cluster=True):
         await expect_downloads(cluster, *OLD_MAIL)
         # Only the archived log has this message.
         retried_id = await service.deliver(cluster, "retried", request_id)
@@ -153,8 +163,7 @@ async def test_mbsync_keeps_the_mail_that_the_backup_lacks(tmp_path: Path, has_l
         await deliver(cluster, "lost-1", "lost-2")
         assert await ahead.synchronize(cluster) == ["lost-1", "lost-2", *OLD_MAIL]
     before = ahead.read_maildir()
-    options = ["--new-uidvalidity"] if has_log else []
-    async with site.run_restored(*options) as cluster:
+    async with site.run_restored() as cluster:
         # The new messages must not make the client believe that its lost ones were expunged.
         for subjects in ([], ["new-1"], ["new-2", "new-3"]):
             await deliver(cluster, *subjects)

@@ -352,12 +352,17 @@ async def test_a_client_with_lost_mail_stays_stopped(old, tmp_path, later):
 
 
 @pytest.mark.parametrize(
-    ("options", "is_kept"),
-    [("", True), ("--new-uidvalidity", False), ("--backup {}", False)],
+    ("sees_outage", "options", "is_kept"),
+    [
+        (True, "", True),
+        (True, "--new-uidvalidity", False),
+        (True, "--backup {}", False),
+        (False, "", False),
+    ],
 )
-async def test_the_uid_validity_after_an_archived_log(old, tmp_path, options, is_kept):
-    """It is kept only for the latest state, and not if the operator knows of later mail."""
-    async with old.archive():
+async def test_the_uid_validity_after_an_archived_log(old, tmp_path, sees_outage, options, is_kept):
+    """It is kept only for the latest state, and only if the service has outlived the cluster."""
+    async with old.archive(sees_outage=sees_outage):
         await old.client.append(NAMES[1], [make_message("late")])
     [backup] = list_backups(old.store, find_only_cluster(old.store))
     async with ControlledSite(tmp_path / "new") as new:

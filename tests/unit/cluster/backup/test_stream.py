@@ -13,6 +13,7 @@ from mailraft.cluster.backup import repair, schedule, stream
 from mailraft.cluster.backup.format import archive
 from mailraft.cluster.backup.format.forced_marks import find_abandoned
 from mailraft.cluster.backup.format.manifest import BackupManifest, ShardBackup, list_backups
+from mailraft.cluster.backup.format.outage_mark import ends_with_outage
 from mailraft.cluster.backup.format.store import StoreBusyError, StoreUnavailableError
 from mailraft.cluster.backup.node_client import LogRead
 from mailraft.cluster.backup.schedule import BackupSchedule
@@ -367,3 +368,67 @@ async def test_the_running_service_finds_later_damage(cluster, monkeypatch):
         await pass_virtual_time(30)
         assert cluster.list_segments()[len(segments) - 1][:2] == (10, 12)
     assert cluster.reasons == []
+
+
+def silence(cluster, *groups):
+    """Let the replicas of some shards stop responding."""
+    cluster.faults |= dict.fromkeys(groups, errors.UnavailableError("no replica responds"))
+
+
+@in_virtual_time
+async def test_an_outage_of_all_shards_marks_the_archive_as_complete(cluster):
+    """The buffered entries are stored first, and any later response removes the mark."""
+    async with cluster.serve():
+        cluster.indexes[1] = 13
+        silence(cluster, 2)
+        await pass_virtual_time(2)
+        assert not ends_with_outage(cluster.store, CLUSTER)
+        silence(cluster, 1)
+        await pass_virtual_time(2)
+        assert ends_with_outage(cluster.store, CLUSTER)
+        assert cluster.list_segments()[-1][:2] == (10, 13)
+        del cluster.faults[2]
+        await pass_virtual_time(2)
+        assert not cluster.store.has(f"clusters/{CLUSTER}/outage")
+        silence(cluster, 2)
+        await pass_virtual_time(30)
+    async with cluster.serve():
+        await pass_virtual_time(2)
+        assert ends_with_outage(cluster.store, CLUSTER)
+        cluster.faults.clear()
+        await pass_virtual_time(2)
+        assert not cluster.store.has(f"clusters/{CLUSTER}/outage")
+
+
+@pytest.mark.parametrize(
+    "fault",
+    [{"entries": []}, errors.PermissionDeniedError("the certificate is revoked")],
+    ids=["backlog", "refusal"],
+)
+@in_virtual_time
+async def test_an_outage_leaves_no_mark_if_a_shard_was_not_read_to_its_end(cluster, fault):
+    """Clients may have mail of that shard which the archive lacks."""
+    service = cluster.create_service()
+    await service.begin()
+    await service.step()
+    cluster.indexes[1] = 13
+    cluster.faults[1] = fault
+    await service.step()
+    silence(cluster, 1, 2)
+    await service.step()
+    assert not ends_with_outage(cluster.store, CLUSTER)
+
+
+@in_virtual_time
+async def test_the_mark_of_an_outage_ends_when_an_earlier_release_continues(cluster):
+    """That release does not delete the mark, but writes another head file."""
+    service = cluster.create_service()
+    await service.begin()
+    await service.step()
+    silence(cluster, 1, 2)
+    await service.step()
+    assert ends_with_outage(cluster.store, CLUSTER)
+    continued = archive.LogArchive(cluster.store, CLUSTER)
+    continued.open()
+    continued.add({}, {1: archive.ArchivePosition(10, (START_S + 60) * 1000)})
+    assert not ends_with_outage(cluster.store, CLUSTER)
