@@ -18,6 +18,7 @@ from itertools import groupby
 from mailraft.accounts import lost_uids
 from mailraft.accounts.copy import submissions
 from mailraft.accounts.submissions.records import RECORDS_PREFIX, decode_record
+from mailraft.accounts.uid_gaps import UID_GAP_MIN
 from mailraft.accounts.uidls import saved_uidls
 from mailraft.accounts.uidls.saved_uidls import SavedUidl
 from mailraft.cluster.backup.restoring.account import iter_account_ids
@@ -201,7 +202,7 @@ class _AccountRewrite:
         skipped = behind_s + renumber.UID_VALIDITIES_LOST_MAX + jitter
         record.last_uid_validity = renumber.raise_counter(record.last_uid_validity, skipped)
         quick_uids = min(self._age_ms // _UID_STEP_MS, _QUICK_UIDS_MAX)
-        gap = renumber.UIDS_LOST_MAX + quick_uids + self._age_ms // 1000
+        gap = UID_GAP_MIN + quick_uids + self._age_ms // 1000
         lost: dict[int, range] = {}
         for mailbox in self._edit_mailboxes():
             first_lost = mailbox.uid_next

@@ -91,7 +91,7 @@ async def _build_checked_commands(
             deliver.derived = derived
             deliver.thread_keys.extend(thread_keys)
             parts.append(
-                DeliveryCommand(replica, delivery, command, (compressed,), None, shard_results)
+                DeliveryCommand(replica, delivery, command, (compressed,), "", shard_results)
             )
         if is_conditional:
             _attach_incarnations(delivery, parts[first_part:], call)

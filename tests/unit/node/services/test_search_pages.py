@@ -31,6 +31,7 @@ from mailbox_driver import (
     Selector,
     UpdateMemberships,
 )
+from mailraft.internal.v1 import record_pb2
 from mailraft.node.mailstore.accounts.account_change import account_key_prefix
 from mailraft.node.mailstore.queries import search, search_scans
 from mailraft.node.mailstore.queries.filters import SearchCandidate
@@ -140,7 +141,7 @@ class RandomAccount:
         request = search_pb2.SearchMessagesRequest(account_id="ann", page_size=count)
         make_key = search.make_sort_key_function(definition.sort, definition.mailbox)
         positions = search.PositionFormat(lambda each: make_key(SearchCandidate(each)), bytes)
-        snapshot = SimpleNamespace(state="", served=None)
+        snapshot = SimpleNamespace(state="", served=None, account=record_pb2.AccountRecord())
         position = b""
         while True:
             account = history.read_snapshot(self.mail.view, account_key_prefix("ann"), "test")
