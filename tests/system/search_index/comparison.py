@@ -24,6 +24,7 @@ from mailraft.node.mailstore.accounts.account_change import account_key_prefix
 from mailraft.node.mailstore.queries import search_rows
 from mailraft.node.search_index import chunks, ngrams
 from mailraft.node.server import NodeServer
+from mailraft.node.services.accounts import first_ids
 from mailraft.v1 import mailbox_pb2, message_service_pb2_grpc
 from mailraft.v1 import search_pb2 as pb
 from site_builder import InProcessSite
@@ -236,7 +237,11 @@ async def start_comparison(directory: Path, seed: str) -> AsyncIterator[IndexCom
     """Start both nodes with their data in a directory, and stop them afterwards."""
     plain = ComparedNode(directory / "plain", search_index=False)
     indexed = ComparedNode(directory / "indexed", search_index=True)
+    choose = first_ids.set_first_numbers
+    # Both nodes must assign the same IDs, which would otherwise depend on the time.
+    same_ids = patch.object(first_ids, "set_first_numbers", lambda *args: choose(*args[:2], 0))
     async with AsyncExitStack() as resources:
+        resources.enter_context(same_ids)
         for node in (plain, indexed):
             resources.push_async_callback(node.stop)
             await node.start()
