@@ -432,3 +432,18 @@ async def test_the_mark_of_an_outage_ends_when_an_earlier_release_continues(clus
     continued.open()
     continued.add({}, {1: archive.ArchivePosition(10, (START_S + 60) * 1000)})
     assert not ends_with_outage(cluster.store, CLUSTER)
+
+
+async def test_an_outage_is_marked_once_in_a_bucket_with_the_current_head(cluster):
+    """The head file of an idle cluster is out of date there, and a bucket keeps every version."""
+    cluster.store.is_remote = True
+    service = cluster.create_service()
+    await service.begin()
+    await asyncio.sleep(0.01)  # The next poll must have a later time than the head file.
+    await service.step()
+    silence(cluster, 1, 2)
+    await service.step()
+    assert ends_with_outage(cluster.store, CLUSTER)
+    cluster.store.delete(f"clusters/{CLUSTER}/outage")
+    await service.step()
+    assert not ends_with_outage(cluster.store, CLUSTER)
