@@ -35,6 +35,7 @@ _INTERNAL_CALLS = (
     "AnswerSessionQuery",
     "ListGatewayListeners",
     "RecordLogin",
+    "ReportCertificates",
     "ReportSendingLimit",
     "UnregisterGateway",
     "WatchFeedRange",

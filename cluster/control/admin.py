@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import contextlib
+import time
 
 import grpc
 from google.protobuf.message import Message
 
 from mailraft.cluster.control import node_jobs, revocations, split_policy
+from mailraft.cluster.control.certificate_alarms import CertificateReports
 from mailraft.cluster.control.controller import Controller
 from mailraft.cluster.control.jobs import JobHandlers
 from mailraft.cluster.control.meta import settings, state
@@ -21,11 +23,14 @@ from mailraft.cluster.control.topology.zones import PlacementError, PlacementNod
 from mailraft.cluster.control.upgrades import choose_level, get_enabled_level
 from mailraft.internal.v1 import control_pb2, meta_pb2
 from mailraft.node.common.interfaces import get_node_number, is_witness
+from mailraft.node.services import validate
 from mailraft.node.services.base import BoundService, HandlerCall, bind_service
 from mailraft.v1 import admin_pb2, cluster_pb2, job_pb2
 from mailraft.wire import errors
+from mailraft.wire.server import access
 
 LISTED_MOVES_MAX = 1_000
+PROCESS_ID_MAX_BYTES = 64
 FINALIZE_ATTEMPTS = 3
 REVOKE_ATTEMPTS = 3
 # This is shorter than an admin client's attempt timeout, so that the transfer is not requested
@@ -36,6 +41,7 @@ TRANSFER_DEADLINE_S = 2.5
 class AdminHandlers:
     def __init__(self, meta: MetaGroup, controller: Controller, jobs: JobHandlers) -> None:
         self._meta, self._controller, self._jobs = meta, controller, jobs
+        self._certificates = CertificateReports()
 
     def service(self) -> BoundService:
         return bind_service("AdminService", self)
@@ -43,7 +49,21 @@ class AdminHandlers:
     async def GetClusterStatus(
         self, request: admin_pb2.GetClusterStatusRequest, call: HandlerCall
     ) -> admin_pb2.GetClusterStatusResponse:
-        return build_overview(await self._get_observation())
+        observed = await self._get_observation()
+        status = build_overview(observed)
+        now_ms = time.time_ns() // 1_000_000
+        status.alarms.extend(self._certificates.iter_alarms(observed.map.revocations, now_ms))
+        return status
+
+    async def ReportCertificates(
+        self, request: admin_pb2.ReportCertificatesRequest, call: HandlerCall
+    ) -> admin_pb2.ReportCertificatesResponse:
+        validate.check_size(request.reporter_id, "reporter_id", PROCESS_ID_MAX_BYTES)
+        self._meta.check_leader()
+        # With the caller in the key, no process can replace the report of another.
+        reporter = f"{access.get_caller()}/{request.reporter_id}"
+        self._certificates.record(reporter, request.certificates)
+        return admin_pb2.ReportCertificatesResponse()
 
     async def CheckSafeToStop(
         self, request: admin_pb2.CheckSafeToStopRequest, call: HandlerCall

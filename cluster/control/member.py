@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Mapping, Sequence
+from typing import Never
 
 import grpc
 
@@ -84,6 +85,12 @@ class ClusterMember:
 
     async def fetch_revocations(self) -> Sequence[cluster_pb2.Revocation]:
         return self._maps.revoked.entries
+
+    def list_servers(self) -> Sequence[str]:
+        return [each.address for each in self._maps.peers()]
+
+    def list_mail_certificates(self) -> Sequence[Never]:
+        return ()
 
     async def start(self) -> str:
         maps, credentials = self._maps, self._options.credentials

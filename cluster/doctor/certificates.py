@@ -9,23 +9,25 @@ from contextlib import suppress
 from pathlib import Path
 from urllib.parse import urlsplit
 
+from mailraft.cluster.control.certificate_alarms import is_expiring
 from mailraft.cluster.doctor.findings import Finding
 from mailraft.cluster.doctor.host import DiagnosedHost
 from mailraft.cluster.errors import ClusterError
-from mailraft.cluster.ops.certs.authority import RENEW_DAYS
+from mailraft.cluster.process.certificate_monitor import (
+    read_cluster_certificates,
+    summarize_mail_certificate,
+)
 from mailraft.cluster.process.compose import load_grpc_credentials
 from mailraft.cluster.process.preflight import list_mail_certificates
 from mailraft.cluster.process.preflight.certificates import MAIL_RENEWAL_HINT
-from mailraft.cluster.process.process_metrics import read_expiry_times_s
 from mailraft.cluster.process.settings import GatewaySettings, WebSettings
 from mailraft.cluster.process.settings.gateway.tls import TlsSettings
 from mailraft.common.tls_client import create_client_context
 from mailraft.gateway.common.tls import ServerCertificate
+from mailraft.v1.admin_pb2 import ReportedCertificate
 from mailraft.wire.credentials import Credentials
 
 DAY_S = 86_400
-AUTHORITY_WARNING_DAYS = 180
-MAIL_WARNING_DAYS = 14  # ACME clients renew a certificate about 30 days before it expires.
 CLUSTER_RENEWAL_ADVICE = (
     "run `mailraft setup DIRECTORY --renew-certificates` on the administrator's machine, and "
     "install the new bundles (without bundles: docs/runbooks/certificates-expired.md)"
@@ -57,9 +59,9 @@ def check_certificates(host: DiagnosedHost) -> Iterator[Finding]:
 
 def _check_cluster_certificate(credentials: Credentials) -> Iterator[Finding]:
     authority, path, _ = credentials.paths()
-    times_s = read_expiry_times_s(credentials)
-    yield _check_expiry(authority, times_s["authority"], AUTHORITY_WARNING_DAYS, _AUTHORITY_ADVICE)
-    yield _check_expiry(path, times_s["process"], RENEW_DAYS, CLUSTER_RENEWAL_ADVICE)
+    certificate, issuer = read_cluster_certificates(credentials)
+    yield _check_expiry(authority, issuer, _AUTHORITY_ADVICE)
+    yield _check_expiry(path, certificate, CLUSTER_RENEWAL_ADVICE)
 
 
 def _check_mail_certificates(
@@ -71,7 +73,9 @@ def _check_mail_certificates(
         names, expiry_s = certificate.names, certificate.expiry_time_s
         all_names += names
         detail = f" for {', '.join(names) or 'no host name'}"
-        yield _check_expiry(path, expiry_s, MAIL_WARNING_DAYS, MAIL_RENEWAL_HINT, detail)
+        yield _check_expiry(
+            path, summarize_mail_certificate(certificate), MAIL_RENEWAL_HINT, detail
+        )
         # The clients of a local cluster are configured to trust its own CA.
         if not is_local and expiry_s > time.time() and (reason := _verify_chain(certificate)):
             yield Finding.warning(
@@ -108,14 +112,15 @@ def _matches(pattern: str, name: str) -> bool:
 
 
 def _check_expiry(
-    path: Path, expiry_s: float, warning_days: int, advice: str, detail: str = ""
+    path: Path, certificate: ReportedCertificate, advice: str, detail: str = ""
 ) -> Finding:
     path = path.parent.resolve() / path.name  # Processes may name one file in different ways.
+    expiry_s = certificate.expire_time_ms / 1000
     date, left_s = time.strftime("%Y-%m-%d", time.gmtime(expiry_s)), expiry_s - time.time()
     if left_s <= 0:
         return Finding.failed(path.name, f"{path}{detail} expired on {date}", advice)
     message = f"{path}{detail} expires in {int(left_s // DAY_S)} days, on {date}"
-    if left_s < warning_days * DAY_S:
+    if is_expiring(certificate, time.time_ns() // 1_000_000):
         return Finding.warning(path.name, message, advice)
     return Finding.ok(path.name, message)
 

@@ -76,6 +76,8 @@ def _load_authority(
         except CertificateError as error:
             problem = error.message.replace(f"{directory}/", "")
             raise CertificateError(f"bad Secret {name}: {problem}", "restore it") from None
+        for warning in authority.list_expiry_warnings(directory, release.certificate_days):
+            _log.warning("%s", warning)
         return
     if existing:
         raise CertificateError(

@@ -106,6 +106,15 @@ class AdminClient:
         request = admin_pb2.GetClusterStatusRequest()
         return await self._call(lambda to: _Admin(to).GetClusterStatus, request)
 
+    async def report_certificates(
+        self, reporter_id: str, certificates: Sequence[admin_pb2.ReportedCertificate]
+    ) -> None:
+        """Replace the list of certificates that a process uses."""
+        request = admin_pb2.ReportCertificatesRequest(
+            reporter_id=reporter_id, certificates=certificates
+        )
+        await self._call(lambda to: _Admin(to).ReportCertificates, request)
+
     async def newest_map(self, *, deadline_s: float = DEADLINE_S) -> cluster_pb2.ClusterMap:
         """Fetch a cluster map that includes every change committed before this call."""
         epoch = (await self._fetch_settings()).epoch

@@ -24,6 +24,12 @@ _MAJORITY = AlarmRunbook(
     ("mailraft cluster status",),
     "docs/runbooks/quorum-lost.md",
 )
+_EXPIRY = AlarmRunbook(
+    "Renew and install the certificates that the alarm names. The processes load them without a "
+    "restart. Revoke a client certificate that is no longer needed.",
+    ("mailraft doctor --only certificates",),
+    "docs/security.md#expiry-alarms",
+)
 _UNKNOWN = AlarmRunbook(
     "Check the affected host, and save diagnostic data before any change.",
     ("mailraft doctor", "mailraft debug bundle"),
@@ -55,6 +61,8 @@ RUNBOOKS: Mapping[str, AlarmRunbook] = {
         ("mailraft certs revocations",),
         "docs/runbooks/key-leaked.md",
     ),
+    "certificate-expiring": _EXPIRY,
+    "certificate-expiry-imminent": _EXPIRY,
     "link-down": AlarmRunbook(
         "Check the firewall, the routes and the name resolution between the nodes, in both "
         "directions. Until then, do not stop another node.",

@@ -9,6 +9,7 @@ from collections.abc import Mapping, Sequence
 from functools import cached_property
 
 from mailraft.cluster.control import damage
+from mailraft.cluster.control.certificate_alarms import is_early_warning
 from mailraft.cluster.errors import ClusterError, ExitCode
 from mailraft.cluster.ops.damage_reports import fetch_damage
 from mailraft.cluster.ops.nodes import NodePool, NodeResponses, find_leaders
@@ -26,6 +27,13 @@ from mailraft.wire.submissions import LIMIT_ALARM
 OVERVIEW_DEADLINE_S = 4.0
 _REMOVED = cluster_pb2.NODE_STATE_REMOVED
 _WARNING, _CRITICAL = admin_pb2.ALARM_SEVERITY_WARNING, admin_pb2.ALARM_SEVERITY_CRITICAL
+
+
+def is_fault(alarm_id: str) -> bool:
+    """Return whether an alarm makes the cluster unhealthy."""
+    # A limit that refuses mail works as intended, and any user can reach it. The early warning of
+    # a certificate lasts for weeks, in which rolling restarts must still see a healthy cluster.
+    return alarm_id != LIMIT_ALARM and not is_early_warning(alarm_id)
 
 
 class ResourceNotFoundError(ClusterError):
@@ -51,8 +59,7 @@ class ClusterStatus:
         """
         if any(alarm.severity == _CRITICAL for alarm in self.reply.alarms):
             return "UNAVAILABLE"
-        # A limit that refuses mail works as intended, and any user can reach it.
-        has_fault = any(alarm.id != LIMIT_ALARM for alarm in self.reply.alarms)
+        has_fault = any(is_fault(alarm.id) for alarm in self.reply.alarms)
         return "DEGRADED" if has_fault else "OK"
 
     @property

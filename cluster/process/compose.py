@@ -17,7 +17,7 @@ from collections.abc import AsyncIterator, Callable, Coroutine, Mapping, Sequenc
 from contextlib import ExitStack, asynccontextmanager
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import TYPE_CHECKING, Any, Never, Protocol
 
 import structlog
 
@@ -56,11 +56,14 @@ from mailraft.wire.fairness.executor import install_default_executor
 from mailraft.wire.server import factory as server_factory
 from mailraft.wire.server.access import Role
 from mailraft.wire.server.call_stats import pseudonymize
+from mailraft.wire.server.client_certificates import presented_certificates
 from mailraft.wire.server.rate_limits import CallerLimits
 
 if TYPE_CHECKING:
+    from mailraft.gateway.common.tls import ServerCertificate
     from mailraft.node.cold.access import ColdOptions
     from mailraft.router.server.service import RouterServer
+    from mailraft.v1.admin_pb2 import ReportedCertificate
 
 STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
 # Time allowed for final work, such as the last flush, after the grace period for calls.
@@ -82,6 +85,12 @@ class ManagedServer(Protocol):
 
     async def fetch_revocations(self) -> Sequence[cluster_pb2.Revocation]:
         """Return the revoked certificates as far as the process knows. Raises MailraftError."""
+
+    def list_servers(self) -> Sequence[str]:
+        """Return the addresses of the cluster, or none if the process has not joined it yet."""
+
+    def list_mail_certificates(self) -> Sequence[ServerCertificate]:
+        """Return the loaded certificates for mail clients and browsers."""
 
     async def start(self) -> str:
         """Start serving and return the listen address. Raises OSError if the port is in use."""
@@ -358,6 +367,14 @@ class _RouterProcess:
             return self._map.revocations
         return self._running.dispatcher.table.topology.map.revocations
 
+    def list_servers(self) -> Sequence[str]:
+        current = self._running.dispatcher.table.topology.map if self._running else self._map
+        removed = cluster_pb2.NODE_STATE_REMOVED
+        return [each.address for each in current.nodes if each.state != removed]
+
+    def list_mail_certificates(self) -> Sequence[Never]:
+        return ()
+
     async def start(self) -> str:
         from prometheus_client import REGISTRY
 
@@ -413,6 +430,7 @@ async def _serve(
     if isinstance(settings, ServerSettings | GatewaySettings):
         server_factory.is_polling_enabled = settings.polled_server
     server = build()
+    credentials = _load_all_credentials(settings)
     stop = asyncio.Event()
     loop = asyncio.get_running_loop()
     for number in STOP_SIGNALS:
@@ -437,7 +455,8 @@ async def _serve(
         _freeze_startup_objects()
         serving = True
         log.info("serving", address=address)
-        failure = await _wait_for_stop_or_failure(stop, server.failed)
+        async with _monitor_certificates(credentials, server):
+            failure = await _wait_for_stop_or_failure(stop, server.failed)
         serving = False
         if failure is not None:
             expected = isinstance(failure, ClusterError)
@@ -496,6 +515,40 @@ async def _export_traces(settings: ProcessSettings) -> AsyncIterator[None]:
         await asyncio.to_thread(provider.shutdown)
 
 
+def _load_all_credentials(settings: ProcessSettings) -> list[AnyCredentials]:
+    """Return the credentials of a process, followed by those of its gRPC listener if it has one."""
+    credentials = [load_credentials(settings)]
+    if isinstance(settings, GatewaySettings) and settings.grpc_address:
+        credentials.append(load_grpc_credentials(settings))
+    return credentials
+
+
+@asynccontextmanager
+async def _monitor_certificates(
+    credentials: Sequence[AnyCredentials], server: ManagedServer
+) -> AsyncIterator[None]:
+    """Announce the expiry of the certificates that a process uses during the block."""
+    from mailraft.cluster.ops.operator import AdminClient
+    from mailraft.cluster.process.certificate_monitor import CertificateMonitor
+    from mailraft.common.process_tasks import start_task
+
+    async def send_report(reporter_id: str, certificates: Sequence[ReportedCertificate]) -> None:
+        if not (addresses := server.list_servers()):
+            return
+        async with AdminClient(addresses[0], credentials[0], fallbacks=addresses[1:]) as client:
+            await client.report_certificates(reporter_id, certificates)
+
+    monitor = CertificateMonitor(
+        credentials, server.list_mail_certificates, presented_certificates, send_report
+    )
+    task = start_task(monitor.declare_task())
+    try:
+        yield
+    finally:
+        task.cancel()
+        await asyncio.wait([task])
+
+
 @asynccontextmanager
 async def _serve_probes(
     settings: ProcessSettings, checks: Callable[[], Mapping[str, str]], server: ManagedServer
@@ -510,10 +563,7 @@ async def _serve_probes(
     from mailraft.cluster.process.probes import ProbeServer
     from mailraft.cluster.process.process_metrics import ProcessCollector
 
-    credentials = load_credentials(settings)
-    others = []
-    if isinstance(settings, GatewaySettings) and settings.grpc_address:
-        others.append(load_grpc_credentials(settings))
+    credentials, *others = _load_all_credentials(settings)
     probes = ProbeServer(checks, fetch_revocations=server.fetch_revocations)
     try:
         await probes.start(address, credentials)

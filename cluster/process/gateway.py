@@ -24,6 +24,7 @@ from mailraft.cluster.process.sieve_settings import build_sieve_limits, build_si
 from mailraft.cluster.process.smtp_relay import load_smtp_relay
 from mailraft.gateway.auth.logins import LoginAttempt
 from mailraft.gateway.common.quota_grace import QuotaGrace
+from mailraft.gateway.common.tls import ServerCertificate
 from mailraft.gateway.filtering.global_scripts import (
     GlobalScriptError,
     GlobalScripts,
@@ -120,8 +121,10 @@ class GatewayProcess:
             grpc=_build_grpc_options(settings, log_key),
             filtering=load_filter_options(settings, log_key),
         )
-        if (tls := options.tls) is not None:
-            registry.register(MailCertificateCollector(lambda: tls.certificates))
+        self._servers = settings.servers
+        self._tls = options.tls
+        if self._tls is not None:
+            registry.register(MailCertificateCollector(self.list_mail_certificates))
         self._gateway = Gateway(self._client, options)
 
     def checks(self) -> Mapping[str, str]:
@@ -129,6 +132,12 @@ class GatewayProcess:
 
     async def fetch_revocations(self) -> Sequence[cluster_pb2.Revocation]:
         return (await self._client.cluster_map()).revocations
+
+    def list_servers(self) -> Sequence[str]:
+        return self._servers
+
+    def list_mail_certificates(self) -> Sequence[ServerCertificate]:
+        return () if self._tls is None else self._tls.certificates
 
     async def start(self) -> str:
         for warning in self._warnings:

@@ -5,11 +5,14 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING
 
-from cryptography import x509
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 from prometheus_client.registry import Collector
 
-from mailraft.cluster.ops.certs.signatures import find_issuer
+from mailraft.cluster.control.certificate_alarms import compute_warning_ms
+from mailraft.cluster.process.certificate_monitor import (
+    read_cluster_certificates,
+    summarize_mail_certificate,
+)
 from mailraft.wire.credentials import AnyCredentials, Credentials
 from mailraft.wire.fairness.usage import CALLERS_MAX, OTHER_CALLERS, UsageLedger, process_usage
 from mailraft.wire.memory import MemoryBudget, process_budget
@@ -85,10 +88,17 @@ class MailCertificateCollector(Collector):
             "Unix time at which a certificate for mail clients expires, as it was last loaded.",
             labels=["file"],
         )
-        times_s = {str(each.path): each.expiry_time_s for each in self._list_certificates()}
-        for file, time_s in times_s.items():
-            expiry.add_metric([file], time_s)
+        warning = GaugeMetricFamily(
+            "mailraft_gateway_certificate_warning_seconds",
+            "How long before its expiry a certificate for mail clients raises an alarm.",
+            labels=["file"],
+        )
+        certificates = {str(each.path): each for each in self._list_certificates()}
+        for file, each in certificates.items():
+            expiry.add_metric([file], each.expiry_time_s)
+            warning.add_metric([file], compute_warning_ms(summarize_mail_certificate(each)) / 1000)
         yield expiry
+        yield warning
 
 
 def collect_callers(usage: UsageLedger) -> Iterator[Metric]:
@@ -169,14 +179,5 @@ def read_expiry_times_s(credentials: Credentials) -> dict[str, float]:
 
     Raises OSError, or ValueError if a file is damaged or the CA did not sign the certificate.
     """
-    authorities, chain = (
-        x509.load_pem_x509_certificates(path.read_bytes()) for path in credentials.paths()[:2]
-    )
-    # While the CA is being replaced, ca.pem also holds one that this process does not depend on.
-    issuer = find_issuer(chain[-1], authorities)
-    if issuer is None:
-        raise ValueError(f"the certificate {credentials.name} was not signed by ca.pem")
-    return {
-        "process": min(each.not_valid_after_utc for each in chain).timestamp(),
-        "authority": issuer.not_valid_after_utc.timestamp(),
-    }
+    process, authority = read_cluster_certificates(credentials)
+    return {"process": process.expire_time_ms / 1000, "authority": authority.expire_time_ms / 1000}

@@ -22,6 +22,7 @@ from mailraft.cluster.process.process_metrics import MailCertificateCollector
 from mailraft.cluster.process.settings import WebSettings
 from mailraft.cluster.process.settings.fields import read_secret, require_extra
 from mailraft.gateway.auth.logins import LoginOptions
+from mailraft.gateway.common.tls import ServerCertificate
 from mailraft.gateway.maillog.writer import MailLog
 from mailraft.v1 import cluster_pb2
 from mailraft.web.core.options import WebOptions
@@ -76,8 +77,10 @@ class WebProcess:
             audit=self._record_audit,
             connections_max=settings.connections_max,
         )
-        if (tls := options.tls) is not None:
-            registry.register(MailCertificateCollector(lambda: tls.certificates))
+        self._servers = settings.servers
+        self._tls = options.tls
+        if self._tls is not None:
+            registry.register(MailCertificateCollector(self.list_mail_certificates))
         self._client = AsyncClient(
             settings.servers,
             certs=settings.certs_folder,
@@ -97,6 +100,12 @@ class WebProcess:
 
     async def fetch_revocations(self) -> Sequence[cluster_pb2.Revocation]:
         return (await self._client.cluster_map()).revocations
+
+    def list_servers(self) -> Sequence[str]:
+        return self._servers
+
+    def list_mail_certificates(self) -> Sequence[ServerCertificate]:
+        return () if self._tls is None else self._tls.certificates
 
     async def start(self) -> str:
         try:

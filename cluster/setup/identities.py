@@ -72,7 +72,7 @@ def list_due(
 ) -> list[CertificateRequest]:
     """Return the certificates that must be issued.
 
-    Raises CertificateError if there are some and the key of the existing CA is missing.
+    Raises CertificateError if there are some and the existing CA has expired or lacks its key.
     """
     if not file_status.exists(folder / "ca.pem"):
         return list(requests)
@@ -87,6 +87,8 @@ def list_due(
             f"{folder}/ca.key is needed to issue {', '.join(each.name for each in due)}",
             "put it back for this run",
         )
+    if due:
+        authority.check_authority(folder)
     return due
 
 

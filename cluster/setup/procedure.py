@@ -16,7 +16,7 @@ from pathlib import Path
 
 from mailraft.cluster.control.topology import mapfile
 from mailraft.cluster.errors import SettingsError, UnreachableError
-from mailraft.cluster.ops.certs import revocation_file, web_key
+from mailraft.cluster.ops.certs import authority, revocation_file, web_key
 from mailraft.cluster.ops.status import ClusterStatus
 from mailraft.cluster.setup import (
     advice,
@@ -130,6 +130,7 @@ class _Setup:
         changed = [each.name for each in report.hosts if each.changes]
         report.notes += [f"there is no key {each} to remove" for each in self._file.absent_keys]
         report.notes += advice.iter_notes(plans)
+        report.notes += authority.list_expiry_warnings(self._directory.certs)
         report.next_steps += advice.iter_next_steps(
             plans, changed, new_nodes, self._status, options.version
         )

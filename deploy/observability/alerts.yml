@@ -287,9 +287,11 @@ groups:
         annotations:
           summary: "the {{ $labels.kind }} certificate of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}"
 
-      # ACME clients renew a certificate about 30 days before it expires.
+      # ACME clients renew a certificate when a third of its lifetime is left, which may be two days.
       - alert: MailraftMailCertificateExpiring
-        expr: mailraft_gateway_certificate_expiry_timestamp_seconds - time() < 14 * 86400
+        expr: |
+          mailraft_gateway_certificate_expiry_timestamp_seconds - time() < 14 * 86400
+            unless mailraft_gateway_certificate_expiry_timestamp_seconds - time() > mailraft_gateway_certificate_warning_seconds
         for: 5m
         labels: {severity: warning}
         annotations:
@@ -298,7 +300,10 @@ groups:
       - alert: MailraftCertificateExpiryImminent
         expr: |
           min by (instance) (
-            mailraft_certificate_expiry_timestamp_seconds or mailraft_gateway_certificate_expiry_timestamp_seconds
+            mailraft_certificate_expiry_timestamp_seconds or (
+              mailraft_gateway_certificate_expiry_timestamp_seconds
+                unless mailraft_gateway_certificate_expiry_timestamp_seconds - time() > mailraft_gateway_certificate_warning_seconds / 2
+            )
           ) - time() < 3 * 86400
         for: 1m
         labels: {severity: critical}

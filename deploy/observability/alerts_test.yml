@@ -225,6 +225,23 @@ tests:
           - exp_labels: {instance: g1, severity: critical}
             exp_annotations: {summary: "a certificate of g1 has expired or expires within 3 days"}
 
+  - name: two certificates for 160 hours have 60 hours and 30 hours left
+    interval: 1m
+    input_series:
+      - {series: 'mailraft_gateway_certificate_expiry_timestamp_seconds{file="a.pem", instance="g1"}', values: "216600x10"}
+      - {series: 'mailraft_gateway_certificate_warning_seconds{file="a.pem", instance="g1"}', values: "144000x10"}
+      - {series: 'mailraft_gateway_certificate_expiry_timestamp_seconds{file="a.pem", instance="g2"}', values: "108600x10"}
+      - {series: 'mailraft_gateway_certificate_warning_seconds{file="a.pem", instance="g2"}', values: "144000x10"}
+    alert_rule_test:
+      - eval_time: 10m
+        alertname: MailraftMailCertificateExpiring
+        exp_alerts:
+          - exp_labels: {file: a.pem, instance: g2, severity: warning}
+            exp_annotations: {summary: "a.pem on g2 expires in 1d 6h 0m 0s"}
+      - eval_time: 10m
+        alertname: MailraftCertificateExpiryImminent
+        exp_alerts: []
+
   - name: one gateway is down, one is not ready, and one has restarted
     interval: 15s
     input_series:

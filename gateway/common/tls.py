@@ -41,6 +41,7 @@ class ServerCertificate:
             self.names = _read_host_names(leaf)
         except (OSError, ValueError) as error:  # OSError includes ssl.SSLError.
             raise CertificateLoadError(path, key_path, error) from error
+        self.leaf = leaf
         self.expiry_time_s = leaf.not_valid_after_utc.timestamp()
 
     def reload_if_changed(self) -> ServerCertificate:

@@ -22,6 +22,7 @@ from mailraft.v1.options_pb2 import MethodPolicy
 from mailraft.wire import errors, limits, method_policies
 from mailraft.wire.server import account_scope, permissions, privileges, role_limits
 from mailraft.wire.server.account_scope import BATCH_ITEM_PATHS, AccountScope
+from mailraft.wire.server.client_certificates import presented_certificates
 from mailraft.wire.server.permissions import Permissions
 from mailraft.wire.server.privileges import LIMITED_UNIT, Privileges
 from mailraft.wire.server.revocation import CertificateId, parse_certificate
@@ -59,6 +60,8 @@ class Role(enum.StrEnum):
 _OLD_NAMES = {"client": Role.SERVICE, "admin": Role.OPERATOR}
 ALL_ROLES = frozenset(Role)
 OPERATOR_ONLY = frozenset({Role.OPERATOR})
+# The processes with the other roles report the expiry of their certificates themselves.
+_CLIENT_ROLES = frozenset({Role.SERVICE, Role.OPERATOR, Role.AUDITOR, Role.BACKUP})
 
 _METHODS = {
     **method_policies.load_methods(method_policies.PUBLIC_PACKAGE),
@@ -286,7 +289,11 @@ def authenticate(context: Any) -> Principal | None:
             raise errors.CredentialsMissingError("no client certificate was presented")
         return None
     uris = tuple(auth_properties.get("peer_uri", ()))
-    return _parse_principal(names, subjects, uris, tuple(auth_properties.get("x509_pem_cert", ())))
+    pems = tuple(auth_properties.get("x509_pem_cert", ()))
+    principal = _parse_principal(names, subjects, uris, pems)
+    if pems and principal.role in _CLIENT_ROLES and principal.certificate is not None:
+        presented_certificates.record(principal.certificate)
+    return principal
 
 
 def authenticate_certificate(certificate: Mapping[str, Any]) -> Principal:

@@ -36,6 +36,7 @@ class CertificateId(NamedTuple):
     serial: str = ""  # This is lowercase hexadecimal, without leading zeros.
     not_before_ms: int = 0
     authority_key_id: str = ""  # This is empty if the certificate lacks that extension.
+    not_after_ms: int = 0  # A router does not forward this.
 
 
 def identify(certificate: x509.Certificate) -> CertificateId:
@@ -53,6 +54,7 @@ def identify(certificate: x509.Certificate) -> CertificateId:
         serial=f"{certificate.serial_number:x}",
         not_before_ms=int(certificate.not_valid_before_utc.timestamp()) * 1000,
         authority_key_id=key_id.hex(),
+        not_after_ms=int(certificate.not_valid_after_utc.timestamp()) * 1000,
     )
 
 

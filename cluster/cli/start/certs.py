@@ -67,6 +67,7 @@ def init(
         )
         if web_key.ensure(folder, dry_run=dry_run):
             created.append(web_key.FILE_NAME)
+        print_warnings(authority.list_expiry_warnings(folder))
     line = (
         f"created in {folder}: {', '.join(created)}"
         if created
@@ -156,6 +157,7 @@ def issue(
             lasts=lasts,
             dry_run=dry_run,
         )
+        print_warnings(authority.list_expiry_warnings(folder, valid_days))
     _print_created(folder, [name], output, dry_run=dry_run)
 
 
@@ -193,6 +195,7 @@ def rotate(
     with report_errors(output):
         if step is None:
             created = authority.rotate(folder, dry_run=dry_run)
+            print_warnings(authority.list_expiry_warnings(folder))
         else:
             created = authority.roll(folder, step, dry_run=dry_run)
         print_warnings(

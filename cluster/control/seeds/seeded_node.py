@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import AsyncExitStack
 from functools import partial
+from typing import Never
 
 import grpc
 
@@ -51,6 +52,12 @@ class SeededNode:
 
     async def fetch_revocations(self) -> Sequence[cluster_pb2.Revocation]:
         return () if self._member is None else await self._member.fetch_revocations()
+
+    def list_servers(self) -> Sequence[str]:
+        return () if self._member is None else self._member.list_servers()
+
+    def list_mail_certificates(self) -> Sequence[Never]:
+        return ()
 
     async def start(self) -> str:
         """Listen and return at once, so that a waiting process responds to probes and signals."""

@@ -159,6 +159,7 @@ def ensure(
             _write(folder, CA_NAME, authority)
         created.append(CA_NAME)
     for name, wanted_role in names:
+        _check_not_expired(authority, folder)
         # Before the gateway role existed, "gateway" was a natural name for a service certificate.
         keeps_role = wanted_role is Role.GATEWAY and read_role(folder, name) is Role.SERVICE
         role = Role.SERVICE if keeps_role else wanted_role
@@ -247,7 +248,7 @@ def issue(
             No node or router may have one of these names.
 
     Raises:
-        CertificateError: The CA is missing or damaged, or the name or a limit is invalid.
+        CertificateError: The CA is missing, damaged or expired, or the name or a limit is invalid.
     """
     granted = _build_privileges(role, accounts, domains, permissions)
     if not _NAME.fullmatch(name) or name in (CA_NAME, _NEXT):
@@ -256,6 +257,7 @@ def issue(
             f"use letters, digits and ._@-; {CA_NAME} and {_NEXT} are reserved",
         )
     authority = _load_authority(folder)
+    _check_not_expired(authority, folder)
     lasts = dt.timedelta(days=CERTIFICATE_DAYS) if lasts is None else lasts
     if role in _FRONTEND_HOSTS:
         hosts = (*_FRONTEND_HOSTS[role], *frontend_hosts)
@@ -277,6 +279,36 @@ def issue(
     else:
         _write(into or folder, name, identity)
     return into or folder
+
+
+def check_authority(directory: Path) -> None:
+    """Raise CertificateError if the CA is missing, damaged or expired."""
+    _check_not_expired(_load_authority(directory), directory)
+
+
+def _check_not_expired(authority: _Identity, directory: Path) -> None:
+    expiry = authority.certificate.not_valid_after_utc
+    if expiry <= dt.datetime.now(dt.UTC):
+        raise CertificateError(
+            f"the CA in {directory} expired on {expiry:%Y-%m-%d}, so its certificates cannot work",
+            "check the clock of this machine, or create a new CA "
+            "(docs/runbooks/certificates-expired.md)",
+        )
+
+
+def list_expiry_warnings(directory: Path, lifetime_days: float = CERTIFICATE_DAYS) -> list[str]:
+    """Return a warning if the CA expires before a certificate that is issued now."""
+    path = directory / f"{CA_NAME}.pem"
+    if not file_status.exists(path):  # A dry run does not create the CA.
+        return []
+    expiry = _load_certificate(path).not_valid_after_utc
+    if expiry >= dt.datetime.now(dt.UTC) + dt.timedelta(days=lifetime_days):
+        return []
+    warning = (
+        f"the CA expires on {expiry:%Y-%m-%d}, and no certificate works after that: replace it "
+        "(docs/security.md#replace-the-certificate-authority)"
+    )
+    return [warning]
 
 
 def _choose_issue_time(directory: Path, name: str, now: dt.datetime) -> dt.datetime:
@@ -330,9 +362,9 @@ def rotate(folder: Path, *, dry_run: bool = False) -> list[str]:
     """Reissue every certificate in a directory with a new key, and return their names.
 
     Roles, hosts, account patterns, domains, permissions and short lifetimes are kept. Raises
-    CertificateError if the CA is missing or a file is damaged.
+    CertificateError if the CA is missing or has expired, or if a file is damaged.
     """
-    _load_authority(folder)
+    check_authority(folder)
     if not dry_run:
         _restore_backups(folder)
         private_files.remove_temporary_files(folder)
@@ -382,11 +414,11 @@ def roll(folder: Path, step: Step, *, dry_run: bool = False) -> list[str]:
     if step is Step.SIGN:
         if next_authority is None or not is_next_trusted:
             raise CertificateError(f"no {_NEXT}.pem in {folder}", "start with --authority trust")
-        return (
-            rotate(folder, dry_run=True)
-            if dry_run
-            else _switch_signing_authority(next_authority, trusted, folder)
-        )
+        _check_not_expired(next_authority, folder)
+        if dry_run:
+            _load_authority(folder)
+            return [each.name for each in inspect(folder) if parse_role(each.role)]
+        return _switch_signing_authority(next_authority, trusted, folder)
     old = _load_authority(folder)
     if step is Step.TRUST:
         if is_next_trusted:

@@ -30,6 +30,35 @@ else:
 
 DESCRIPTOR: _descriptor.FileDescriptor
 
+class _CertificateUse:
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
+
+class _CertificateUseEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_CertificateUse.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
+    CERTIFICATE_USE_UNSPECIFIED: _CertificateUse.ValueType  # 0
+    CERTIFICATE_USE_AUTHORITY: _CertificateUse.ValueType  # 1
+    """The certificate of the cluster's CA."""
+    CERTIFICATE_USE_CLUSTER: _CertificateUse.ValueType  # 2
+    """The certificate with which a node, router, gateway or web process joins the cluster."""
+    CERTIFICATE_USE_MAIL: _CertificateUse.ValueType  # 3
+    """A certificate that is presented to mail clients or browsers."""
+    CERTIFICATE_USE_CLIENT: _CertificateUse.ValueType  # 4
+    """The certificate of a service, an operator, an auditor or the backup service."""
+
+class CertificateUse(_CertificateUse, metaclass=_CertificateUseEnumTypeWrapper): ...
+
+CERTIFICATE_USE_UNSPECIFIED: CertificateUse.ValueType  # 0
+CERTIFICATE_USE_AUTHORITY: CertificateUse.ValueType  # 1
+"""The certificate of the cluster's CA."""
+CERTIFICATE_USE_CLUSTER: CertificateUse.ValueType  # 2
+"""The certificate with which a node, router, gateway or web process joins the cluster."""
+CERTIFICATE_USE_MAIL: CertificateUse.ValueType  # 3
+"""A certificate that is presented to mail clients or browsers."""
+CERTIFICATE_USE_CLIENT: CertificateUse.ValueType  # 4
+"""The certificate of a service, an operator, an auditor or the backup service."""
+Global___CertificateUse: _TypeAlias = CertificateUse  # noqa: Y015
+
 class _StopObstacleKind:
     ValueType = _typing.NewType("ValueType", _builtins.int)
     V: _TypeAlias = ValueType  # noqa: Y015
@@ -79,6 +108,89 @@ ALARM_SEVERITY_WARNING: AlarmSeverity.ValueType  # 1
 ALARM_SEVERITY_CRITICAL: AlarmSeverity.ValueType  # 2
 """Some messages currently cannot be read or written."""
 Global___AlarmSeverity: _TypeAlias = AlarmSeverity  # noqa: Y015
+
+@_typing.final
+class ReportCertificatesRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    REPORTER_ID_FIELD_NUMBER: _builtins.int
+    CERTIFICATES_FIELD_NUMBER: _builtins.int
+    reporter_id: _builtins.str
+    """A random value of at most 64 bytes that the process chooses when it starts."""
+    @_builtins.property
+    def certificates(self) -> _containers.RepeatedCompositeFieldContainer[Global___ReportedCertificate]:
+        """At most 128."""
+
+    def __init__(
+        self,
+        *,
+        reporter_id: _builtins.str = ...,
+        certificates: _abc.Iterable[Global___ReportedCertificate] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["certificates", b"certificates", "reporter_id", b"reporter_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ReportCertificatesRequest: _TypeAlias = ReportCertificatesRequest  # noqa: Y015
+
+@_typing.final
+class ReportCertificatesResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ReportCertificatesResponse: _TypeAlias = ReportCertificatesResponse  # noqa: Y015
+
+@_typing.final
+class ReportedCertificate(_message.Message):
+    """A certificate that a process presents, or that a client has presented to it."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    USE_FIELD_NUMBER: _builtins.int
+    NAME_FIELD_NUMBER: _builtins.int
+    SERIAL_FIELD_NUMBER: _builtins.int
+    START_TIME_MS_FIELD_NUMBER: _builtins.int
+    EXPIRE_TIME_MS_FIELD_NUMBER: _builtins.int
+    UNUSED_MS_FIELD_NUMBER: _builtins.int
+    use: Global___CertificateUse.ValueType
+    name: _builtins.str
+    """The common name of a client certificate, and otherwise a name for people. At most 255
+    printable characters.
+    """
+    serial: _builtins.str
+    """The serial number of a client certificate, in hexadecimal."""
+    start_time_ms: _builtins.int
+    """The validity period, in Unix milliseconds."""
+    expire_time_ms: _builtins.int
+    unused_ms: _builtins.int
+    """The time since a client last presented the certificate."""
+    def __init__(
+        self,
+        *,
+        use: Global___CertificateUse.ValueType = ...,
+        name: _builtins.str = ...,
+        serial: _builtins.str = ...,
+        start_time_ms: _builtins.int = ...,
+        expire_time_ms: _builtins.int = ...,
+        unused_ms: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["expire_time_ms", b"expire_time_ms", "name", b"name", "serial", b"serial", "start_time_ms", b"start_time_ms", "unused_ms", b"unused_ms", "use", b"use"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ReportedCertificate: _TypeAlias = ReportedCertificate  # noqa: Y015
 
 @_typing.final
 class CheckSafeToStopRequest(_message.Message):

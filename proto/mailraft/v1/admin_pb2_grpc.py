@@ -119,6 +119,11 @@ class AdminServiceStub:
                 request_serializer=mailraft_dot_v1_dot_admin__pb2.UnrevokeCertificatesRequest.SerializeToString,
                 response_deserializer=mailraft_dot_v1_dot_admin__pb2.UnrevokeCertificatesResponse.FromString,
                 _registered_method=True)
+        self.ReportCertificates = channel.unary_unary(
+                '/mailraft.v1.AdminService/ReportCertificates',
+                request_serializer=mailraft_dot_v1_dot_admin__pb2.ReportCertificatesRequest.SerializeToString,
+                response_deserializer=mailraft_dot_v1_dot_admin__pb2.ReportCertificatesResponse.FromString,
+                _registered_method=True)
 
 
 class AdminServiceServicer:
@@ -260,6 +265,15 @@ class AdminServiceServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def ReportCertificates(self, request, context):
+        """Replaces the list of certificates that one process uses, from which the alarms about their
+        expiry follow. The list is kept for 100 seconds. Errors: BAD_FIELD. Nodes before release 1.1.0
+        return UNIMPLEMENTED.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_AdminServiceServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -347,6 +361,11 @@ def add_AdminServiceServicer_to_server(servicer, server):
                     servicer.UnrevokeCertificates,
                     request_deserializer=mailraft_dot_v1_dot_admin__pb2.UnrevokeCertificatesRequest.FromString,
                     response_serializer=mailraft_dot_v1_dot_admin__pb2.UnrevokeCertificatesResponse.SerializeToString,
+            ),
+            'ReportCertificates': grpc.unary_unary_rpc_method_handler(
+                    servicer.ReportCertificates,
+                    request_deserializer=mailraft_dot_v1_dot_admin__pb2.ReportCertificatesRequest.FromString,
+                    response_serializer=mailraft_dot_v1_dot_admin__pb2.ReportCertificatesResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -808,6 +827,33 @@ class AdminService:
             '/mailraft.v1.AdminService/UnrevokeCertificates',
             mailraft_dot_v1_dot_admin__pb2.UnrevokeCertificatesRequest.SerializeToString,
             mailraft_dot_v1_dot_admin__pb2.UnrevokeCertificatesResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ReportCertificates(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/mailraft.v1.AdminService/ReportCertificates',
+            mailraft_dot_v1_dot_admin__pb2.ReportCertificatesRequest.SerializeToString,
+            mailraft_dot_v1_dot_admin__pb2.ReportCertificatesResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -101,6 +101,11 @@ class AdminServiceStub:
     """Removes revocations from the cluster map, and ignores those that it does not have. Errors:
     FEATURE_NOT_ENABLED.
     """
+    ReportCertificates: _grpc.UnaryUnaryMultiCallable[_admin_pb2.ReportCertificatesRequest, _admin_pb2.ReportCertificatesResponse]
+    """Replaces the list of certificates that one process uses, from which the alarms about their
+    expiry follow. The list is kept for 100 seconds. Errors: BAD_FIELD. Nodes before release 1.1.0
+    return UNIMPLEMENTED.
+    """
 
 @_typing.type_check_only
 class AdminServiceAsyncStub(AdminServiceStub):
@@ -167,6 +172,11 @@ class AdminServiceAsyncStub(AdminServiceStub):
     UnrevokeCertificates: _aio.UnaryUnaryMultiCallable[_admin_pb2.UnrevokeCertificatesRequest, _admin_pb2.UnrevokeCertificatesResponse]  # type: ignore[assignment]
     """Removes revocations from the cluster map, and ignores those that it does not have. Errors:
     FEATURE_NOT_ENABLED.
+    """
+    ReportCertificates: _aio.UnaryUnaryMultiCallable[_admin_pb2.ReportCertificatesRequest, _admin_pb2.ReportCertificatesResponse]  # type: ignore[assignment]
+    """Replaces the list of certificates that one process uses, from which the alarms about their
+    expiry follow. The list is kept for 100 seconds. Errors: BAD_FIELD. Nodes before release 1.1.0
+    return UNIMPLEMENTED.
     """
 
 class AdminServiceServicer(metaclass=_abc_1.ABCMeta):
@@ -333,6 +343,17 @@ class AdminServiceServicer(metaclass=_abc_1.ABCMeta):
     ) -> _typing.Union[_admin_pb2.UnrevokeCertificatesResponse, _abc.Awaitable[_admin_pb2.UnrevokeCertificatesResponse]]:
         """Removes revocations from the cluster map, and ignores those that it does not have. Errors:
         FEATURE_NOT_ENABLED.
+        """
+
+    @_abc_1.abstractmethod
+    def ReportCertificates(
+        self,
+        request: _admin_pb2.ReportCertificatesRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_admin_pb2.ReportCertificatesResponse, _abc.Awaitable[_admin_pb2.ReportCertificatesResponse]]:
+        """Replaces the list of certificates that one process uses, from which the alarms about their
+        expiry follow. The list is kept for 100 seconds. Errors: BAD_FIELD. Nodes before release 1.1.0
+        return UNIMPLEMENTED.
         """
 
 def add_AdminServiceServicer_to_server(servicer: AdminServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

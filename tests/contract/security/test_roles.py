@@ -399,7 +399,7 @@ async def test_web_role_has_no_call_for_bodies_or_cluster_changes() -> None:
     assert {path.rpartition("/")[2] for path in allowed if not path.startswith(managing)} == {
         *("CopyMessages", "ListExpungedMessages", "UndeleteMessages"),
         *("GetClusterStatus", "GetSettings", "ListDamage", "ListJobs"),
-        *("Execute", "ReportSendingLimit", "Tunnel"),
+        *("Execute", "ReportCertificates", "ReportSendingLimit", "Tunnel"),
     }
     assert "/mailraft.v1.LoginService/ExportPasswords" not in allowed
 

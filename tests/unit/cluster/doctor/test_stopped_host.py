@@ -100,7 +100,10 @@ def test_files_are_checked_as_the_user_of_the_processes(host: InstalledHost) -> 
 def test_cluster_certificates_near_and_after_expiry(
     host: InstalledHost, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A cluster certificate or a CA warns before it expires, and fails afterwards."""
+    """A cluster certificate or a CA warns late in its lifetime, and fails afterwards."""
+    host.issue("node-1", Role.NODE, lasts=dt.timedelta(days=10, hours=1))
+    host.run_doctor("certificates").expect("ok", "node-1.pem expires in 10 days")
+    monkeypatch.setattr(authority, "BACKDATE", dt.timedelta(days=3_000))
     host.issue("node-1", Role.NODE, lasts=dt.timedelta(days=10, hours=1))
     host.issue("gateway", Role.GATEWAY, lasts=dt.timedelta(days=-1))
     report = host.run_doctor("certificates")
