@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import time
 from collections import Counter
 from collections.abc import Awaitable, Callable
 from typing import Final
 
 from mailraft.accounts.domains.suspension import DomainSuspendedError
-from mailraft.accounts.queue.entries import QueueEntry
+from mailraft.accounts.queue.entries import QueueEntry, get_expire_time_ms, get_send_time_ms
 from mailraft.accounts.submissions.records import RECORDS_PREFIX, RecipientState, decode_record
 from mailraft.client import errors
 from mailraft.gateway.common.metrics import GatewayMetrics
@@ -28,6 +29,8 @@ from mailraft.wire.addresses import MailAddress
 SUBMISSION_POLICY: Final = QueuePolicy(
     concurrency=16, poll_interval_s=5.0, claim_s=30.0, checks_store_clock=True
 )
+
+_LATEST_MS: Final = 2**48
 
 # A transport sends the mail to the remaining recipients, and adds a result for each of them. If it
 # raises TemporaryError or PermanentError, that applies to those without a result.
@@ -50,10 +53,15 @@ class SubmissionHandler:
         self._metrics = metrics
 
     def describe(self, entry: QueueEntry) -> str:
-        """Return the size of a submission, and the domain of a recipient who still waits for it."""
+        """Return the size and the times of a submission, and the domain of a pending recipient."""
         text = f"size={entry.size_bytes}"
         if pending := list_recipients(entry):
             text += f", domain={MailAddress.parse(pending[0]).domain}"
+        # These times identify the mail that was sent or has expired while a clock was wrong.
+        if send_ms := get_send_time_ms(entry):
+            text += f", scheduled={_format_time(send_ms)}"
+        if expire_ms := get_expire_time_ms(entry):
+            text += f", expires={_format_time(expire_ms)}"
         return text
 
     async def handle(self, claim: Claim) -> Completion:
@@ -111,6 +119,12 @@ class SubmissionHandler:
         if document is None:
             return None
         return ReleaseStatus(claim, decode_record(document), self._policy, self._metrics)
+
+
+def _format_time(time_ms: int) -> str:
+    # Any application can write an entry, and its log line must not fail.
+    bounded_ms = max(0, min(time_ms, _LATEST_MS))
+    return time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(bounded_ms // 1000))
 
 
 def _format_record_name(claim: Claim) -> str:

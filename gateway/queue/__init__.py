@@ -7,6 +7,7 @@ and is removed only after its handler has finished or has abandoned it.
   handler   the interface that each kind of entry implements
   claim     the exclusive, renewable right of one gateway to process an entry
   attempt   one attempt to process an entry, and its outcome
+  clock_jumps  holds the mail whose time has passed in a jump of the clock
   backlog   the due entries that wait for a worker, served in turns by account
   runner    finds the due entries of one kind, and runs a bounded number of attempts
   service   the queue of one gateway

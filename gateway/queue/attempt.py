@@ -22,9 +22,10 @@ from mailraft.accounts.queue.entries import (
     now_ms,
 )
 from mailraft.accounts.shared_calls import SharedDocuments, SharedDocumentsTable
-from mailraft.client import AsyncClient, UpdateDocument, errors
+from mailraft.client import AsyncClient, PutDocument, UpdateDocument, errors
 from mailraft.gateway.common.metrics import GatewayMetrics
 from mailraft.gateway.queue.claim import Claim, ClaimLostError, MissingChunkError
+from mailraft.gateway.queue.clock_jumps import HOLD_REASON, JUMP_MS, ClockJumpGuard
 from mailraft.gateway.queue.handler import (
     PermanentError,
     QueueHandler,
@@ -39,7 +40,6 @@ log = logging.getLogger(__name__)
 
 _DETAIL_MAX_CHARS: Final = 500
 _REMOVAL_RETRY_S: Final = 0.5
-_OVERDUE_MAX_MS: Final = 3_600_000
 _STORE_TIME_MAX_AGE_S: Final = 10.0
 _LOCAL_PART = re.compile(r'(?:"[^"]*"|[^\s<@]+)@')
 
@@ -73,9 +73,22 @@ def _exclude_clock_jumps(entry: QueueEntry, due_ms: int, time_ms: int) -> QueueE
     An entry is long overdue after an outage or a jump of the clock, which must not expire it.
     """
     created_ms = entry.created_ms
-    if time_ms - due_ms > _OVERDUE_MAX_MS:
+    if time_ms - due_ms > JUMP_MS:
         created_ms += time_ms - due_ms
     return replace(entry, created_ms=min(created_ms, time_ms))
+
+
+async def _postpone(
+    documents: SharedDocuments, document: Document, entry: QueueEntry, due_ms: int
+) -> None:
+    """Store an entry with a later due time, without an attempt. Raises ClaimLostError."""
+    # With the claim of a dead gateway, the entry would count as active and could not be flushed.
+    content = replace(entry, claim="").encode()
+    change = PutDocument(document.name, content, due_time_ms=due_ms, if_etag=document.etag)
+    try:
+        await documents.write([change])
+    except errors.EtagMismatchError:
+        raise ClaimLostError("the entry has been changed") from None
 
 
 def _to_line(text: str) -> str:
@@ -100,6 +113,7 @@ class EntryProcessor:
         self._metrics = metrics
         self._store_ms = 0  # The store's clock showed this at the monotonic time `_store_read_s`.
         self._store_read_s = -math.inf
+        self._jumps = ClockJumpGuard(now_ms())
 
     async def process(self, ref: EntryRef, new_entry: NewEntry | None = None) -> Outcome | None:
         """Make one attempt. Return None if the entry is gone, or if another gateway was faster.
@@ -148,12 +162,7 @@ class EntryProcessor:
             change = UpdateDocument(ref.name, due_time_ms=due_ms, if_etag=document.etag)
             await documents.client.write_documents(ref.account_id, [change])
             return None
-        time_ms = now_ms() - clock_lead_ms
-        # The due time of new mail comes from a gateway's clock, and means "at once".
-        earliest_ms = document.due_time_ms if entry.attempts else get_send_time_ms(entry)
-        if earliest_ms > time_ms:
-            raise NotDueError(earliest_ms + clock_lead_ms)
-        entry = _exclude_clock_jumps(entry, document.due_time_ms, time_ms)
+        entry = await self._check_due(documents, ref, document, entry, clock_lead_ms)
         claim = Claim(
             documents,
             ref,
@@ -172,6 +181,41 @@ class EntryProcessor:
             self._metrics.queue_takeovers.labels(ref.kind).inc()
             log.warning("%s: repeating an attempt whose outcome is unknown", ref.entry_id)
         return claim
+
+    async def _check_due(
+        self,
+        documents: SharedDocuments,
+        ref: EntryRef,
+        document: Document,
+        entry: QueueEntry,
+        clock_lead_ms: int,
+    ) -> QueueEntry:
+        """Return the entry for an attempt. Raises NotDueError or ClaimLostError."""
+        time_ms = now_ms() - clock_lead_ms
+        send_ms = get_send_time_ms(entry)
+        if send_ms > max(time_ms, document.due_time_ms):
+            # A rewind of the shard's clock has moved the entry, which would block every listing.
+            restored = replace(entry, created_ms=send_ms, last_error="")
+            await _postpone(documents, document, restored, send_ms)
+            raise NotDueError(send_ms + clock_lead_ms)
+        # The due time of new mail comes from a gateway's clock, and means "at once".
+        earliest_ms = document.due_time_ms if entry.attempts else send_ms
+        if earliest_ms > time_ms:
+            raise NotDueError(earliest_ms + clock_lead_ms)
+        entry = _exclude_clock_jumps(entry, document.due_time_ms, time_ms)
+        self._jumps.observe(now_ms())
+        if end_ms := self._jumps.find_hold_end_ms(entry, document.due_time_ms, time_ms):
+            await _postpone(documents, document, replace(entry, last_error=HOLD_REASON), end_ms)
+            log.warning(
+                "%s: kind=%s, %s, status=%s",
+                ref.entry_id,
+                ref.kind,
+                _to_line(self._handler.describe(entry)),
+                HOLD_REASON,
+                extra={"account": self._log_name(ref.account_id)},
+            )
+            raise NotDueError(end_ms + clock_lead_ms)
+        return entry
 
     async def _read(self, documents: SharedDocuments, ref: EntryRef) -> Document | None:
         """Return the document of an entry, and note the time of the store."""
