@@ -141,6 +141,7 @@ class GatewayOptions:
     publish_address_settings: bool = False
     grpc: GrpcOptions | None = None
     jmap: JmapOptions = field(default_factory=JmapOptions)
+    is_outside_recipient: Callable[[str], bool] = lambda _: False  # SocketmapServer explains it.
 
     def get_imap_options(self) -> ImapOptions:
         """Return the options of IMAP. Raises ValueError if they are given in both ways."""
@@ -336,6 +337,7 @@ class Gateway:
             list_delegates,
             admission=self._admission,
             has_external_users=any(each.knows_recipients for each in recipients.backends),
+            is_outside_recipient=options.is_outside_recipient,
         )
         self._outbox.sender_check.find_senders = partial(
             addresses.find_senders, list_delegates=list_delegates
@@ -441,6 +443,14 @@ class Gateway:
             return {"cluster": failure}
         grpc_failure = self._grpc.find_failure(is_registered=self._session_control.is_registered)
         return {"cluster": failure, "grpc": grpc_failure}
+
+    async def is_hosted(self, domain: str) -> bool:
+        """Return whether the cluster hosts a domain. Raises MailraftError if that is unknown."""
+        await self._gate.check()
+        if (await self._domains.read()).is_hosted(domain):
+            return True
+        await self._gate.confirm_absence()
+        return False
 
     def _record_login(self, attempt: LoginAttempt) -> None:
         self._metrics.logins.labels(attempt.listener, attempt.outcome).inc()

@@ -34,6 +34,7 @@ _ADMINISTRATIVE_READS = (
 _INTERNAL_CALLS = (
     "AnswerSessionQuery",
     "ListGatewayListeners",
+    "PollAlarms",
     "RecordLogin",
     "ReportCertificates",
     "ReportSendingLimit",

@@ -525,6 +525,7 @@ UNGATED: Mapping[str, str] = MappingProxyType(
         "mailraft.internal.v1.ReportResponse.last_backup_time_ms": "it is only displayed",
         "mailraft.internal.v1.BackupService.RecordStatus": "the status only raises alarms",
         "mailraft.internal.v1.ReportResponse.backup_status": "it only raises alarms",
+        "mailraft.v1.AdminService.PollAlarms": "without it, a gateway mails no alarms",
         "mailraft.v1.AdminService.ReportCertificates": "it only raises alarms",
         "mailraft.internal.v1.ReportResponse.limited_accounts": "it only raises an alarm",
         "mailraft.internal.v1.ReportResponse.full_suppression_lists": "it only raises an alarm",

@@ -9,6 +9,7 @@ import grpc
 from google.protobuf.message import Message
 
 from mailraft.cluster.control import node_jobs, revocations, split_policy
+from mailraft.cluster.control.alarm_mail_lease import AlarmMailLease
 from mailraft.cluster.control.certificate_alarms import CertificateReports
 from mailraft.cluster.control.controller import Controller
 from mailraft.cluster.control.jobs import JobHandlers
@@ -42,6 +43,7 @@ class AdminHandlers:
     def __init__(self, meta: MetaGroup, controller: Controller, jobs: JobHandlers) -> None:
         self._meta, self._controller, self._jobs = meta, controller, jobs
         self._certificates = CertificateReports()
+        self._alarm_mail = AlarmMailLease()
 
     def service(self) -> BoundService:
         return bind_service("AdminService", self)
@@ -54,6 +56,15 @@ class AdminHandlers:
         now_ms = time.time_ns() // 1_000_000
         status.alarms.extend(self._certificates.iter_alarms(observed.map.revocations, now_ms))
         return status
+
+    async def PollAlarms(
+        self, request: admin_pb2.PollAlarmsRequest, call: HandlerCall
+    ) -> admin_pb2.PollAlarmsResponse:
+        validate.check_size(request.gateway_id, "gateway_id", PROCESS_ID_MAX_BYTES)
+        status = await self.GetClusterStatus(admin_pb2.GetClusterStatusRequest(), call)
+        response = self._alarm_mail.poll(request)
+        response.alarms.extend(status.alarms)
+        return response
 
     async def ReportCertificates(
         self, request: admin_pb2.ReportCertificatesRequest, call: HandlerCall

@@ -106,6 +106,12 @@ class AdminClient:
         request = admin_pb2.GetClusterStatusRequest()
         return await self._call(lambda to: _Admin(to).GetClusterStatus, request)
 
+    async def poll_alarms(
+        self, request: admin_pb2.PollAlarmsRequest
+    ) -> admin_pb2.PollAlarmsResponse:
+        """Fetch the alarms, and ask for the lease to mail them."""
+        return await self._call(lambda to: _Admin(to).PollAlarms, request)
+
     async def report_certificates(
         self, reporter_id: str, certificates: Sequence[admin_pb2.ReportedCertificate]
     ) -> None:

@@ -6,7 +6,8 @@ from collections.abc import Mapping
 
 from mailraft.web.status import AlarmRunbook
 
-NO_RESPONSE = "no-response"  # A web process raises this alarm if it cannot read the status.
+# A web process or a gateway raises this alarm if it cannot read the status.
+NO_RESPONSE = "no-response"
 _COLD = AlarmRunbook(
     "Check the bucket, its credentials and the key file. New and recent mail is not affected.",
     ("mailraft cold status", "mailraft cold check"),
@@ -37,7 +38,7 @@ _UNKNOWN = AlarmRunbook(
 )
 RUNBOOKS: Mapping[str, AlarmRunbook] = {
     NO_RESPONSE: AlarmRunbook(
-        "On the host of this web process, check the nodes, the network and the certificates.",
+        "On the host that reports this, check the nodes, the network and the certificates.",
         ("mailraft doctor",),
         "docs/doctor.md",
     ),

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Mapping, Sequence
+from contextlib import AsyncExitStack
 from datetime import UTC
 from ipaddress import ip_network
 from zoneinfo import ZoneInfo
@@ -13,7 +14,15 @@ from prometheus_client import REGISTRY, CollectorRegistry
 
 from mailraft.client import AsyncClient, metrics
 from mailraft.cluster.errors import SettingsError
-from mailraft.cluster.process.compose import build_caller_limits, load_grpc_credentials
+from mailraft.cluster.ops.operator import AdminClient
+from mailraft.cluster.process.alarm_mail.mailer import AlarmMailer
+from mailraft.cluster.process.alarm_mail.message import AlarmRoute
+from mailraft.cluster.process.alarm_mail.state import DIRECTORY_NAME, AlarmStateFile
+from mailraft.cluster.process.compose import (
+    build_caller_limits,
+    load_credentials,
+    load_grpc_credentials,
+)
 from mailraft.cluster.process.frontend import choose_pseudonyms, load_server_tls
 from mailraft.cluster.process.login_backends import build_login_options
 from mailraft.cluster.process.process_metrics import MailCertificateCollector
@@ -22,6 +31,7 @@ from mailraft.cluster.process.settings.fields import read_secret, require_extra
 from mailraft.cluster.process.settings.gateway.postfix import parse_quota_grace
 from mailraft.cluster.process.sieve_settings import build_sieve_limits, build_sieve_settings
 from mailraft.cluster.process.smtp_relay import load_smtp_relay
+from mailraft.common.process_tasks import start_task
 from mailraft.gateway.auth.logins import LoginAttempt
 from mailraft.gateway.common.quota_grace import QuotaGrace
 from mailraft.gateway.common.tls import ServerCertificate
@@ -35,7 +45,8 @@ from mailraft.gateway.grpc.listener import GrpcOptions
 from mailraft.gateway.learning.rspamd import RspamdEndpoint
 from mailraft.gateway.listeners.proxy import ProxyPolicy
 from mailraft.gateway.maillog.writer import MailLog
-from mailraft.gateway.outgoing.mail import OutgoingPolicy
+from mailraft.gateway.outgoing.mail import NotSentError, OutgoingPolicy, to_smtp_address
+from mailraft.gateway.outgoing.smtp import SmtpRelay
 from mailraft.gateway.server import Gateway, GatewayOptions
 from mailraft.router.server.service import DRAIN_S
 from mailraft.v1 import cluster_pb2
@@ -120,12 +131,39 @@ class GatewayProcess:
             outgoing=_build_outgoing_policy(settings),
             grpc=_build_grpc_options(settings, log_key),
             filtering=load_filter_options(settings, log_key),
+            is_outside_recipient=self._is_outside_recipient,
         )
         self._servers = settings.servers
         self._tls = options.tls
         if self._tls is not None:
             registry.register(MailCertificateCollector(self.list_mail_certificates))
         self._gateway = Gateway(self._client, options)
+        self._cleanups = AsyncExitStack()
+        self._alarm_mailer: AlarmMailer | None = None
+        if settings.alarm_address and options.smtp_relay is not None:
+            self._alarm_mailer = self._build_alarm_mailer(settings, options.smtp_relay)
+
+    def _build_alarm_mailer(self, settings: GatewaySettings, relay: SmtpRelay) -> AlarmMailer:
+        domain = settings.domains[0] if settings.domains else settings.name
+        try:
+            sender = to_smtp_address(
+                settings.postmaster_address or f"postmaster@{domain}", "sender"
+            )
+        except NotSentError as error:
+            raise SettingsError(f"bad setting postmaster_address: {error}") from None
+        if not sender.isascii():
+            raise SettingsError("bad setting postmaster_address: alarms need an ASCII sender")
+        route = AlarmRoute(relay, settings.name, sender, settings.alarm_address)
+        audit_file = settings.audit_file
+        file = AlarmStateFile(None if audit_file is None else audit_file.parent / DIRECTORY_NAME)
+        self._cleanups.callback(file.close)
+        server, *fallbacks = settings.servers
+        admin = AdminClient(server, load_credentials(settings), fallbacks=fallbacks)
+        self._cleanups.push_async_exit(admin)
+        return AlarmMailer(route, file, admin.poll_alarms, self._gateway.is_hosted)
+
+    def _is_outside_recipient(self, key: str) -> bool:
+        return self._alarm_mailer is not None and self._alarm_mailer.is_outside_recipient(key)
 
     def checks(self) -> Mapping[str, str]:
         return self._gateway.checks()
@@ -142,11 +180,15 @@ class GatewayProcess:
     async def start(self) -> str:
         for warning in self._warnings:
             log.warning("unsafe setting: %s", warning)
-        return " ".join(
-            f"{name}={address}" for name, address in (await self._gateway.start()).items()
-        )
+        addresses = await self._gateway.start()
+        if self._alarm_mailer is not None:
+            task = start_task(self._alarm_mailer.declare_task())
+            self._cleanups.push_async_callback(asyncio.wait, [task])
+            self._cleanups.callback(task.cancel)
+        return " ".join(f"{name}={address}" for name, address in addresses.items())
 
     async def stop(self, grace_s: float) -> None:
+        await self._cleanups.aclose()
         await self._gateway.stop(grace_s)
         await self._client.close()
 

@@ -31,6 +31,10 @@ def iter_notes(plans: Sequence[HostPlan]) -> Iterator[str]:
             )
     for node in membership.list_undescribed_nodes(description, cluster_map):
         yield f"no bundle contains the node {node.name}, because no host has its address"
+    if not description.alarm_address and "alarm_address" not in description.gateway:
+        yield "nobody is told of alarms; name an outside mailbox with --alarm-address ADDRESS"
+    elif description.alarm_address.lower().rpartition("@")[2] in description.domains:
+        yield "the alarm address is on this server, so it gets no mail during an outage"
     if description.backup is not None and plans[0].may_have_old_nodes:
         yield "the backup service is left out until the upgrade is finalized"
     if any(description.has_web(each.host) and not each.has_web for each in plans):

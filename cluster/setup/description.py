@@ -20,6 +20,7 @@ from mailraft.cluster.process.settings import (
     WebSettings,
 )
 from mailraft.cluster.process.settings.fields import MISPLACED_KEY, Domain, Hours, SettingsTable
+from mailraft.cluster.process.settings.gateway.alarm_mail import AlarmAddress
 from mailraft.cluster.setup import postfix_table
 from mailraft.objects.s3 import SCHEME, parse_url
 
@@ -160,6 +161,7 @@ class Description(SettingsTable):
     hostname: Annotated[str, AfterValidator(_validate_dns_name)]
     tls_certificate: str = Field(min_length=1)
     tls_key: str = Field(min_length=1)
+    alarm_address: AlarmAddress = ""
     shards: int | None = Field(default=None, ge=1, le=SHARDS_MAX)
     cores: Cores = 1
     processes: ProcessCount | None = None  # Unlike `cores`, it applies to every kind of process.

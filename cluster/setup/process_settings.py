@@ -35,6 +35,7 @@ GRPC_METRICS_PORT = 7522
 SECOND_ROUTER_METRICS_PORT = 7532  # The ports after that of the first router belong to the nodes.
 # The gateway for the gRPC API takes all settings of the others, except those with these prefixes.
 _MAIL_LISTENER_PREFIXES = (
+    "alarm_",
     "imap_",
     "imaps_",
     "jmap",
@@ -141,6 +142,8 @@ def _render_gateways(plan: HostPlan, source: Path) -> Iterator[RenderedProcess]:
         defaults["publish_address_settings"] = True
     if plan.host.zone and plan.cluster_map.feature_level >= feature_levels.LEADER_ZONES:
         defaults["zone"] = plan.host.zone
+    if description.alarm_address:
+        defaults["alarm_address"] = description.alarm_address
     custom = merge(description.gateway, plan.host.gateway)
     for index in range(count):
         number = index + 1 if index else 0

@@ -9,7 +9,9 @@
 Postfix sends only complete addresses to a socketmap, so address extensions and catch-alls are
 handled here. If the store does not respond or an alias is broken, the reply is TEMP and Postfix
 defers the mail. So it is during a restore of the cluster, and for every unknown key while the
-cluster is empty. The table `transports` is needed only while a domain is being migrated.
+cluster is empty. The outside recipient of the alarms is exempt, or nobody would hear of that.
+
+The table `transports` is needed only while a domain is being migrated.
 """
 
 from __future__ import annotations
@@ -28,10 +30,11 @@ from mailraft.gateway.auth.authenticator import BackendUnavailableError
 from mailraft.gateway.common.admission import MTA_BUDGET_S, GatewayAdmission, derive_queue_name
 from mailraft.gateway.common.stream import ConnectionClosedError, ProtocolStream
 from mailraft.wire.addresses import MailAddress, has_control_characters, sasl_username
-from mailraft.wire.errors import MailraftError
+from mailraft.wire.errors import MailraftError, UnavailableError
 
 REQUEST_MAX_BYTES: Final = 10_000
 IDLE_TIMEOUT_S: Final = 3_600.0  # Postfix keeps its connections open.
+_OUTSIDE_TIMEOUT_S: Final = 3.0
 _DIGITS_MAX: Final = 10
 _NOT_FOUND: Final = "NOTFOUND "
 _EXPLAINED_ERRORS: Final = (
@@ -47,6 +50,7 @@ class SocketmapServer:
     """A socketmap server for the lookup tables of addresses, domains and transports.
 
     `has_external_users` means that a login back end knows recipients who have no account yet.
+    `is_outside_recipient` selects the keys that are known to be absent even if a lookup fails.
     """
 
     def __init__(
@@ -56,7 +60,9 @@ class SocketmapServer:
         *,
         admission: GatewayAdmission | None = None,
         has_external_users: bool = False,
+        is_outside_recipient: Callable[[str], bool] = lambda _: False,
     ) -> None:
+        self._is_outside_recipient = is_outside_recipient
         self._has_external_users = has_external_users
         self._admission = admission or GatewayAdmission()
         self._addresses, self._list_delegates = addresses, list_delegates
@@ -82,8 +88,9 @@ class SocketmapServer:
             return f"PERM there is no map {ascii(name)[1:-1]}: use one of {', '.join(self._maps)}"
         if has_control_characters(key):
             return _NOT_FOUND
+        look_up = self._look_up_outside if self._is_outside_recipient(key) else self._look_up
         try:
-            values = await self._look_up(name, key)
+            values = await look_up(name, key)
         except _EXPLAINED_ERRORS as error:
             return f"TEMP {error}"
         except MailraftError as error:
@@ -96,6 +103,16 @@ class SocketmapServer:
         if len(reply.encode()) > REPLY_MAX_BYTES:
             return f"TEMP the result exceeds the socketmap limit of {REPLY_MAX_BYTES} bytes"
         return reply
+
+    async def _look_up_outside(self, name: str, key: str) -> Sequence[str]:
+        try:
+            async with asyncio.timeout(_OUTSIDE_TIMEOUT_S):
+                return await self._look_up(name, key)
+        except (MailraftError, TimeoutError):
+            # The domain may have been added a moment before the outage.
+            if self._addresses.table.is_hosted(key.rpartition("@")[2]):
+                raise UnavailableError("the store does not respond") from None
+            return []
 
     async def _look_up(self, name: str, key: str) -> Sequence[str]:
         with self._admission.create_seat("postfix", MTA_BUDGET_S) as seat:

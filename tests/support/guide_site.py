@@ -53,7 +53,8 @@ class Site:
 
     def follow(self, heading: str) -> str:
         """Run the commands of a section of the guide, and return their output."""
-        output = self.run(read_commands(heading))
+        # The machines reach no other provider, so mail about alarms would stay in their queues.
+        output = self.run(read_commands(heading).replace("you@example.net", "root@localhost"))
         print(f"\n{heading}", *_APT_PROGRESS.sub("", output).splitlines(), sep="\n")
         return output
 

@@ -77,6 +77,14 @@ def setup(
             "Key of that certificate. Default: privkey.pem for fullchain.pem, otherwise NAME.key.",
         ),
     ] = None,
+    alarm_address: Annotated[
+        str | None,
+        _option(
+            "--alarm-address",
+            "ADDRESS",
+            "Mail the alarms to this address, which should be at another provider.",
+        ),
+    ] = None,
     cores: Annotated[
         int | None,
         _option("--cores", "N", "CPU cores of each host. Every three get a node and a gateway."),
@@ -198,6 +206,7 @@ def setup(
             "hostname": hostname,
             "tls_certificate": tls_certificate and _rebase(tls_certificate, directory),
             "tls_key": tls_key and _rebase(tls_key, directory),
+            "alarm_address": alarm_address,
             "cores": cores,
             "processes": processes,
             "shards": shards,

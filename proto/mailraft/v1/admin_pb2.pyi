@@ -110,6 +110,70 @@ ALARM_SEVERITY_CRITICAL: AlarmSeverity.ValueType  # 2
 Global___AlarmSeverity: _TypeAlias = AlarmSeverity  # noqa: Y015
 
 @_typing.final
+class PollAlarmsRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    GATEWAY_ID_FIELD_NUMBER: _builtins.int
+    LEASE_MS_FIELD_NUMBER: _builtins.int
+    LEDGER_FIELD_NUMBER: _builtins.int
+    LEDGER_VERSION_FIELD_NUMBER: _builtins.int
+    gateway_id: _builtins.str
+    """A random value of at most 64 bytes that the gateway chooses when it starts."""
+    lease_ms: _builtins.int
+    """For how long the gateway wants the lease, at most 10 minutes. 0 gives it up."""
+    ledger: _builtins.bytes
+    """The gateway's record of the mailed alarms, at most 1 MiB. It replaces one of a lower version."""
+    ledger_version: _builtins.int
+    def __init__(
+        self,
+        *,
+        gateway_id: _builtins.str = ...,
+        lease_ms: _builtins.int = ...,
+        ledger: _builtins.bytes = ...,
+        ledger_version: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["gateway_id", b"gateway_id", "lease_ms", b"lease_ms", "ledger", b"ledger", "ledger_version", b"ledger_version"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___PollAlarmsRequest: _TypeAlias = PollAlarmsRequest  # noqa: Y015
+
+@_typing.final
+class PollAlarmsResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ALARMS_FIELD_NUMBER: _builtins.int
+    HAS_LEASE_FIELD_NUMBER: _builtins.int
+    LEDGER_FIELD_NUMBER: _builtins.int
+    LEDGER_VERSION_FIELD_NUMBER: _builtins.int
+    has_lease: _builtins.bool
+    """Whether the gateway may send mail until the lease ends."""
+    ledger: _builtins.bytes
+    """The ledger with the highest version."""
+    ledger_version: _builtins.int
+    @_builtins.property
+    def alarms(self) -> _containers.RepeatedCompositeFieldContainer[Global___Alarm]:
+        """The alarms of GetClusterStatus."""
+
+    def __init__(
+        self,
+        *,
+        alarms: _abc.Iterable[Global___Alarm] | None = ...,
+        has_lease: _builtins.bool = ...,
+        ledger: _builtins.bytes = ...,
+        ledger_version: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["alarms", b"alarms", "has_lease", b"has_lease", "ledger", b"ledger", "ledger_version", b"ledger_version"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___PollAlarmsResponse: _TypeAlias = PollAlarmsResponse  # noqa: Y015
+
+@_typing.final
 class ReportCertificatesRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 

@@ -124,6 +124,11 @@ class AdminServiceStub:
                 request_serializer=mailraft_dot_v1_dot_admin__pb2.ReportCertificatesRequest.SerializeToString,
                 response_deserializer=mailraft_dot_v1_dot_admin__pb2.ReportCertificatesResponse.FromString,
                 _registered_method=True)
+        self.PollAlarms = channel.unary_unary(
+                '/mailraft.v1.AdminService/PollAlarms',
+                request_serializer=mailraft_dot_v1_dot_admin__pb2.PollAlarmsRequest.SerializeToString,
+                response_deserializer=mailraft_dot_v1_dot_admin__pb2.PollAlarmsResponse.FromString,
+                _registered_method=True)
 
 
 class AdminServiceServicer:
@@ -274,6 +279,15 @@ class AdminServiceServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def PollAlarms(self, request, context):
+        """Returns the alarms to a gateway that mails them, and grants one such gateway a lease. The lease
+        and the ledger are kept in memory. Errors: BAD_FIELD. Nodes before release 1.1.0 return
+        UNIMPLEMENTED.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_AdminServiceServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -366,6 +380,11 @@ def add_AdminServiceServicer_to_server(servicer, server):
                     servicer.ReportCertificates,
                     request_deserializer=mailraft_dot_v1_dot_admin__pb2.ReportCertificatesRequest.FromString,
                     response_serializer=mailraft_dot_v1_dot_admin__pb2.ReportCertificatesResponse.SerializeToString,
+            ),
+            'PollAlarms': grpc.unary_unary_rpc_method_handler(
+                    servicer.PollAlarms,
+                    request_deserializer=mailraft_dot_v1_dot_admin__pb2.PollAlarmsRequest.FromString,
+                    response_serializer=mailraft_dot_v1_dot_admin__pb2.PollAlarmsResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -854,6 +873,33 @@ class AdminService:
             '/mailraft.v1.AdminService/ReportCertificates',
             mailraft_dot_v1_dot_admin__pb2.ReportCertificatesRequest.SerializeToString,
             mailraft_dot_v1_dot_admin__pb2.ReportCertificatesResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def PollAlarms(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/mailraft.v1.AdminService/PollAlarms',
+            mailraft_dot_v1_dot_admin__pb2.PollAlarmsRequest.SerializeToString,
+            mailraft_dot_v1_dot_admin__pb2.PollAlarmsResponse.FromString,
             options,
             channel_credentials,
             insecure,

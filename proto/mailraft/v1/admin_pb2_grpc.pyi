@@ -106,6 +106,11 @@ class AdminServiceStub:
     expiry follow. The list is kept for 100 seconds. Errors: BAD_FIELD. Nodes before release 1.1.0
     return UNIMPLEMENTED.
     """
+    PollAlarms: _grpc.UnaryUnaryMultiCallable[_admin_pb2.PollAlarmsRequest, _admin_pb2.PollAlarmsResponse]
+    """Returns the alarms to a gateway that mails them, and grants one such gateway a lease. The lease
+    and the ledger are kept in memory. Errors: BAD_FIELD. Nodes before release 1.1.0 return
+    UNIMPLEMENTED.
+    """
 
 @_typing.type_check_only
 class AdminServiceAsyncStub(AdminServiceStub):
@@ -177,6 +182,11 @@ class AdminServiceAsyncStub(AdminServiceStub):
     """Replaces the list of certificates that one process uses, from which the alarms about their
     expiry follow. The list is kept for 100 seconds. Errors: BAD_FIELD. Nodes before release 1.1.0
     return UNIMPLEMENTED.
+    """
+    PollAlarms: _aio.UnaryUnaryMultiCallable[_admin_pb2.PollAlarmsRequest, _admin_pb2.PollAlarmsResponse]  # type: ignore[assignment]
+    """Returns the alarms to a gateway that mails them, and grants one such gateway a lease. The lease
+    and the ledger are kept in memory. Errors: BAD_FIELD. Nodes before release 1.1.0 return
+    UNIMPLEMENTED.
     """
 
 class AdminServiceServicer(metaclass=_abc_1.ABCMeta):
@@ -354,6 +364,17 @@ class AdminServiceServicer(metaclass=_abc_1.ABCMeta):
         """Replaces the list of certificates that one process uses, from which the alarms about their
         expiry follow. The list is kept for 100 seconds. Errors: BAD_FIELD. Nodes before release 1.1.0
         return UNIMPLEMENTED.
+        """
+
+    @_abc_1.abstractmethod
+    def PollAlarms(
+        self,
+        request: _admin_pb2.PollAlarmsRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_admin_pb2.PollAlarmsResponse, _abc.Awaitable[_admin_pb2.PollAlarmsResponse]]:
+        """Returns the alarms to a gateway that mails them, and grants one such gateway a lease. The lease
+        and the ledger are kept in memory. Errors: BAD_FIELD. Nodes before release 1.1.0 return
+        UNIMPLEMENTED.
         """
 
 def add_AdminServiceServicer_to_server(servicer: AdminServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

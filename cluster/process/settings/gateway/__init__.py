@@ -6,6 +6,7 @@ A feature contributes either a base class of GatewaySettings or a field that is 
 from __future__ import annotations
 
 from mailraft.cluster.process.settings.fields import is_local_listener
+from mailraft.cluster.process.settings.gateway.alarm_mail import AlarmMailSettings
 from mailraft.cluster.process.settings.gateway.general import GeneralSettings
 from mailraft.cluster.process.settings.gateway.grpc import GrpcSettings
 from mailraft.cluster.process.settings.gateway.imap import ImapServerSettings
@@ -16,7 +17,6 @@ from mailraft.cluster.process.settings.gateway.mail_log import MailLogSettings
 from mailraft.cluster.process.settings.gateway.managesieve import ManageSieveSettings
 from mailraft.cluster.process.settings.gateway.pop3 import Pop3Settings
 from mailraft.cluster.process.settings.gateway.postfix import PostfixSettings
-from mailraft.cluster.process.settings.gateway.relay import SmtpRelaySettings
 from mailraft.cluster.process.settings.gateway.rspamd import RspamdSettings
 from mailraft.cluster.process.settings.gateway.sieve import FilteringSettings
 
@@ -29,7 +29,7 @@ class GatewaySettings(
     JmapSettings,
     ListenerSettings,
     RspamdSettings,
-    SmtpRelaySettings,
+    AlarmMailSettings,
     FilteringSettings,
     ManageSieveSettings,
     Pop3Settings,
