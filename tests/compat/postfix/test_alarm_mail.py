@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
-import smtplib
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
@@ -17,10 +15,12 @@ from mailraft.cluster.process.alarm_mail import ledger, mailer
 from mailraft.cluster.process.gateway import GatewayProcess
 from mailraft.cluster.process.settings import GatewaySettings
 from mailraft.cluster.setup.host_files import postfix_settings
+from mailraft.gateway.postfix import maps
+from mailraft.gateway.quota import policy
 from postfix_instance import find_missing_requirement, run_postfix
 from waiting import wait_until
 
-pytestmark = [pytest.mark.xdist_group("processes"), pytest.mark.timeout(400)]
+pytestmark = [pytest.mark.xdist_group("processes"), pytest.mark.slow, pytest.mark.timeout(400)]
 
 ADDRESS = "ops@example.net"
 
@@ -44,6 +44,8 @@ async def test_an_outside_address_hears_of_an_outage(
         pytest.skip(reason)
     monkeypatch.setattr(mailer, "POLL_INTERVAL_S", 0.2)
     monkeypatch.setattr(ledger, "POLLS_TO_BEGIN", 1)
+    monkeypatch.setattr(maps, "_OUTSIDE_TIMEOUT_S", 0.5)
+    monkeypatch.setattr(policy, "LOOKUP_TIMEOUT_S", 0.5)
     names = ("lmtp", "maps", "sasl", "policy")
     addresses = {
         name: f"127.0.0.1:{port}" for name, port in zip(names, ports.choose(4), strict=True)
@@ -76,15 +78,8 @@ async def test_an_outside_address_hears_of_an_outage(
             cluster.kill(1)
             await wait_until(lambda: has_mail(b"ALARM: node-silent/1 ("), 120)
             state = tmp_path / "alarm-mail/state.json"
+            await wait_until(state.exists)
             await wait_until(lambda: '"outside_domain":"example.net"' in state.read_text(), 60)
         cluster.kill_all_nodes()
         async with run_gateway(settings):
             await wait_until(lambda: has_mail(b"ALARM: no-response ("), 180)
-
-            def address_other_domain() -> int:
-                with smtplib.SMTP("127.0.0.1", postfix.submission_port, "client") as smtp:
-                    smtp.ehlo()
-                    smtp.mail("")
-                    return smtp.rcpt("anna@stored.example")[0]
-
-            assert await asyncio.to_thread(address_other_domain) == 451

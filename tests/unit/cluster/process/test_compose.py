@@ -17,6 +17,7 @@ from mailraft.wire.credentials import CannotListenError
 SETTINGS = cast(
     NodeSettings,
     SimpleNamespace(
+        insecure=True,
         listen_address="127.0.0.1:7401",
         metrics_address=None,
         health_address=None,
