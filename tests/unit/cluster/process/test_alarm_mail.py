@@ -42,10 +42,10 @@ class AlarmSite:
         self.lease = AlarmMailLease(lambda: self.uptime_s)
 
     def start(self, host: str = "mail1", address: str = ADDRESS, relay: str = "") -> AlarmMailer:
-        """Start a gateway."""
+        """Start a gateway. Without a host, it has no directory for its state."""
         smtp = SmtpRelay(relay or self.relay.address)
         route = AlarmRoute(smtp, "mx", "postmaster@example.org", address)
-        self.files.append(AlarmStateFile(self.directory / host))
+        self.files.append(AlarmStateFile(self.directory / host if host else None))
         mailer = AlarmMailer(route, self.files[-1], self._poll, self._is_hosted, self._now_ms)
         self.mailers.append(mailer)
         return mailer
@@ -168,7 +168,7 @@ async def test_restarts_and_elections_repeat_nothing(site: AlarmSite) -> None:
     site.start()
     assert not await site.run(POLLS_TO_END + 1)
     site.stop()
-    site.start("mail2")
+    site.start(host="")
     assert not await site.run(POLLS_TO_END + 1)
     site.set_alarms()
     assert await site.run(POLLS_TO_END) == ["ENDED: disk-full/2"]
