@@ -34,7 +34,9 @@ _ADMINISTRATIVE_READS = (
 _INTERNAL_CALLS = (
     "AnswerSessionQuery",
     "ListGatewayListeners",
+    "PollAlarms",
     "RecordLogin",
+    "ReportCertificates",
     "ReportSendingLimit",
     "UnregisterGateway",
     "WatchFeedRange",

@@ -6,7 +6,8 @@ from collections.abc import Mapping
 
 from mailraft.web.status import AlarmRunbook
 
-NO_RESPONSE = "no-response"  # A web process raises this alarm if it cannot read the status.
+# A web process or a gateway raises this alarm if it cannot read the status.
+NO_RESPONSE = "no-response"
 _COLD = AlarmRunbook(
     "Check the bucket, its credentials and the key file. New and recent mail is not affected.",
     ("mailraft cold status", "mailraft cold check"),
@@ -24,6 +25,12 @@ _MAJORITY = AlarmRunbook(
     ("mailraft cluster status",),
     "docs/runbooks/quorum-lost.md",
 )
+_EXPIRY = AlarmRunbook(
+    "Renew and install the certificates that the alarm names. The processes load them without a "
+    "restart. Revoke a client certificate that is no longer needed.",
+    ("mailraft doctor --only certificates",),
+    "docs/security.md#expiry-alarms",
+)
 _UNKNOWN = AlarmRunbook(
     "Check the affected host, and save diagnostic data before any change.",
     ("mailraft doctor", "mailraft debug bundle"),
@@ -31,7 +38,7 @@ _UNKNOWN = AlarmRunbook(
 )
 RUNBOOKS: Mapping[str, AlarmRunbook] = {
     NO_RESPONSE: AlarmRunbook(
-        "On the host of this web process, check the nodes, the network and the certificates.",
+        "On the host that reports this, check the nodes, the network and the certificates.",
         ("mailraft doctor",),
         "docs/doctor.md",
     ),
@@ -55,6 +62,8 @@ RUNBOOKS: Mapping[str, AlarmRunbook] = {
         ("mailraft certs revocations",),
         "docs/runbooks/key-leaked.md",
     ),
+    "certificate-expiring": _EXPIRY,
+    "certificate-expiry-imminent": _EXPIRY,
     "link-down": AlarmRunbook(
         "Check the firewall, the routes and the name resolution between the nodes, in both "
         "directions. Until then, do not stop another node.",
