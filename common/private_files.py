@@ -61,9 +61,14 @@ def replace(
     sync_directory(path.parent)
 
 
+def list_temporary_files(directory: Path) -> list[Path]:
+    """Return the files of the calls of `replace` that are in progress or have been killed."""
+    return list(directory.glob(".*." + "[0-9a-f]" * 16))
+
+
 def remove_temporary_files(directory: Path) -> None:
     """Remove what a killed `replace` has left. No other process may be writing to the directory."""
-    for each in directory.glob(".*." + "[0-9a-f]" * 16):
+    for each in list_temporary_files(directory):
         each.unlink()
 
 

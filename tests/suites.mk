@@ -151,6 +151,7 @@ backup: $(VENV)
 	@failed=0; \
 	$(PYTEST) tests/system/backup -s || failed=1; \
 	BACKUP_SPLIT_SEEDS=20 $(PYTEST) tests/unit/cluster/backup/test_split_model.py || failed=1; \
+	BACKUP_STORE_SEEDS=16 $(PYTEST) tests/sim/test_backup_store.py -s || failed=1; \
 	exit $$failed
 
 .PHONY: mail-clients mail-programs

@@ -1,8 +1,12 @@
-"""Removes old backups, and the chunks and log segments that no remaining backup needs."""
+"""Removes old backups, and the chunks and log segments that no remaining backup needs.
+
+A prune ends with a compaction, which removes the deleted mail from the chunks that remain.
+"""
 
 from __future__ import annotations
 
 import errno
+import time
 from bisect import bisect_left
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import closing, suppress
@@ -10,12 +14,15 @@ from dataclasses import dataclass
 from functools import partial
 from itertools import islice
 
+from mailraft.cluster.backup.compaction import StoreCompactor
 from mailraft.cluster.backup.concurrency import read_ahead
 from mailraft.cluster.backup.format.archive import (
     ArchivePosition,
+    encode_segment,
     get_position,
     list_segment_names,
     load_head,
+    parse_segment_time_ms,
     read_segment,
 )
 from mailraft.cluster.backup.format.catalog import record_prune
@@ -35,9 +42,12 @@ from mailraft.cluster.backup.format.store import BackupStore, NotStoredError
 from mailraft.cluster.backup.last_copies import LastCopyFinder
 from mailraft.cluster.backup.ownership import check_no_conflict
 from mailraft.cluster.backup.retention import select_long_term
+from mailraft.cluster.backup.scrub import collect_positions
 from mailraft.internal.v1 import backup_service_pb2 as pb
 
 _NEW_BACKUP_HINT = "nothing was pruned; first take a new backup: mailraft backup create"
+# The last segment loses its obsolete entries at this age. Until then, a newer one may follow it.
+IDLE_LOG_MS = 7 * 24 * 3_600_000
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,6 +61,8 @@ class PruneResult:
     kept: int
     # The backups that were kept only for the last copies of bodies that a newer one omits.
     last_copies: tuple[str, ...] = ()
+    compacted_chunks: int = 0  # The chunks that were rewritten without their deleted mail.
+    compaction_problems: tuple[str, ...] = ()
 
 
 def prune(
@@ -64,6 +76,7 @@ def prune(
     force: bool = False,
     drop_damaged: bool = False,
     verified_id: str = "",
+    should_stop: Callable[[], bool] = lambda: False,
 ) -> PruneResult:
     """Remove everything except the newest `keep` backups, the log after the oldest of them, and
     one older backup for each of `weekly` weeks and `monthly` months.
@@ -72,6 +85,7 @@ def prune(
     backup is read first. If the caller has just taken it and passes it as `verified_id`, the chunks
     that it has reused are not read again. With `drop_damaged`, the other backups are read too, and
     removed if they are damaged. The last copy of a body that a kept backup omits is kept too.
+    Once `should_stop` returns True, the rest of the compaction is left to the next prune.
 
     Raises StoreBusyError if the store is locked, and StoreSharedError if a copy of the cluster has
     used it, unless `force` ends that conflict. Raises DamagedBackupError or BackupKeyError, and
@@ -105,13 +119,15 @@ def prune(
         segments = obsolete.segments
         kept = [each for each in all_backups if each not in removed]
         sizes = dict(store.list("chunks/"))
-        needed = {chunk.name for each in kept for chunk in each.chunks()}
+        now_ms = time.time_ns() // 1_000_000
+        compactor = StoreCompactor(store, kept, parents, now_ms, should_stop)
+        needed = compactor.collect_needed_chunks()
         chunks = [name for name in sizes if name not in needed and not name.endswith(unfinished)]
         manifests = [*unreadable, *(each.name for each in removed)]
         if own and (manifests or segments or chunks):
             if own[-1].id == verified_id:
                 checker.trust(each for each in own if each.id == own[-1].parent)
-            checker.require_intact(own[-1])
+            checker.require_intact(own[-1], is_locked=not dry_run)
         manifest_sizes = dict(store.list("clusters/"))
         freed = sum(sizes[name] for name in chunks)
         # A dry run does not hold the lock, so another prune may have deleted some of these files.
@@ -132,13 +148,17 @@ def prune(
             store.delete(*segments, *chunks)
             if not is_recorded:
                 record()
+            _empty_idle_segment(store, obsolete.last_segment, now_ms)
+        compaction = compactor.run(cluster_id, dry_run=dry_run)
     return PruneResult(
         tuple(name.rpartition("/")[2] for name in manifests),
         len(chunks),
         len(segments),
-        freed,
+        freed + compaction.freed_bytes,
         len(own) - len(removed),
         tuple(sorted(obsolete.last_copies)),
+        compaction.chunks,
+        tuple(compaction.problems),
     )
 
 
@@ -148,6 +168,7 @@ class _ObsoleteFiles:
     segments: list[str]
     lost: list[str]  # The obsolete segments that are already missing.
     last_copies: set[str]  # The IDs of the backups that only omitted bodies keep in the store.
+    last_segment: str  # The name of the last segment, if only its positions are still needed.
 
 
 def _find_obsolete(
@@ -172,7 +193,36 @@ def _find_obsolete(
             segments = segments[: segments.index(first_needed)]
             lost = []
     removed = [each for each in own if each.id not in wanted and each.id not in last_copies]
-    return _ObsoleteFiles(removed, segments, lost, last_copies)
+    last_segment = _find_obsolete_last_segment(store, cluster_id, logged, len(segments))
+    if last_segment and finder.find_log_bases([last_segment]):
+        last_segment = ""
+    return _ObsoleteFiles(removed, segments, lost, last_copies, last_segment)
+
+
+def _find_obsolete_last_segment(
+    store: BackupStore, cluster_id: str, kept: list[BackupManifest], obsolete_count: int
+) -> str:
+    """Return the only segment that a prune leaves, if it has entries and no backup needs them."""
+    names = list_segment_names(store, cluster_id)
+    if not kept or len(names) != obsolete_count + 1:
+        return ""
+    try:
+        shards = read_segment(store, names[-1]).shards
+    except (DamagedBackupError, NotStoredError):
+        return ""
+    floor = collect_positions(kept[0])
+    is_obsolete = all(_is_obsolete(e, floor.get(e.group, ArchivePosition(0))) for e in shards)
+    return names[-1] if is_obsolete and any(each.entries for each in shards) else ""
+
+
+def _empty_idle_segment(store: BackupStore, name: str, now_ms: int) -> None:
+    """Remove the entries of the last segment, which stays forever if no service returns."""
+    if not name or abs(now_ms - parse_segment_time_ms(name)) < IDLE_LOG_MS:
+        return
+    segment = read_segment(store, name)
+    for shard in segment.shards:
+        shard.ClearField("entries")
+    _write_unless_full(partial(store.update, name, lambda _: encode_segment(segment)))
 
 
 def _select_recent(
@@ -224,8 +274,11 @@ class _BackupChecker:
     def trust(self, manifests: Iterable[BackupManifest]) -> None:
         self._problems |= {chunk.name: "" for each in manifests for chunk in each.chunks()}
 
-    def require_intact(self, newest: BackupManifest) -> None:
+    def require_intact(self, newest: BackupManifest, *, is_locked: bool) -> None:
         if problem := self.find_problem(newest):
+            if is_locked:
+                # If the lease has been lost, another prune may have replaced the chunk.
+                self._store.confirm_lock()
             raise DamagedBackupError(
                 f"the newest backup {newest.id} cannot be restored: {problem}", _NEW_BACKUP_HINT
             )

@@ -6,13 +6,16 @@ which would push an older one out of the store.
 
 from __future__ import annotations
 
+import asyncio
 import logging
 import math
 import time
+from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
 
 from mailraft.cluster.backup.cluster_clock import ClusterClock
+from mailraft.cluster.backup.compaction import describe_compaction_problems
 from mailraft.cluster.backup.concurrency import call_in_thread, call_store
 from mailraft.cluster.backup.format.manifest import format_conflict_name, list_intact_backups
 from mailraft.cluster.backup.format.store import BackupStore, StoreUnavailableError
@@ -69,9 +72,13 @@ class BackupTimer:
 class ScheduledPrune:
     """Prunes a store, and remembers why that failed and when to try again."""
 
-    def __init__(self, store: BackupStore, cluster_id: str) -> None:
+    def __init__(
+        self, store: BackupStore, cluster_id: str, needs_backup: Callable[[], bool] = lambda: False
+    ) -> None:
+        """Prepare the prunes. A compaction ends early once `needs_backup` returns True."""
         self._store = store
         self._cluster_id = cluster_id
+        self._needs_backup = needs_backup
         self.problem = ""
         self.retry_s = math.inf
 
@@ -87,8 +94,19 @@ class ScheduledPrune:
         if not schedule.keep:
             return
         start_s = time.monotonic()
+        task = asyncio.current_task()
+        assert task is not None, "a coroutine runs in a task"
+
+        def should_stop() -> bool:
+            # A compaction can take hours, and a service that is stopped has a log to archive.
+            return task.cancelling() > 0 or self._needs_backup()
+
         call = partial(
-            prune, weekly=schedule.weekly, monthly=schedule.monthly, verified_id=verified_id
+            prune,
+            weekly=schedule.weekly,
+            monthly=schedule.monthly,
+            verified_id=verified_id,
+            should_stop=should_stop,
         )
         try:
             result = await call_in_thread(call, self._store, self._cluster_id, schedule.keep)
@@ -101,3 +119,7 @@ class ScheduledPrune:
             self.retry_s = time.monotonic() + delay_s
         else:
             self.problem = describe_last_copies(result.last_copies) if result.last_copies else ""
+            if result.compaction_problems:
+                warning = describe_compaction_problems(result.compaction_problems)
+                log.warning("%s", warning)
+                self.problem = self.problem or warning

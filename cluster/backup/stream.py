@@ -133,7 +133,7 @@ class LogArchiver:
         self._archive = LogArchive(self.store, cluster_id)
         self._ownership = StoreOwnership(self.nodes, self.store)
         self._timer = BackupTimer(self.store, cluster_id, self._ownership.clock)
-        self._pruning = ScheduledPrune(self.store, cluster_id)
+        self._pruning = ScheduledPrune(self.store, cluster_id, lambda: bool(self._forced))
         self._completion = BackupCompletion(self.nodes)
         self._repair = StoreRepair(
             self.nodes,

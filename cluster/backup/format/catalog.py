@@ -49,6 +49,8 @@ class BackupCatalog:
 
     backups: dict[str, CatalogEntry] = field(default_factory=dict)
     pruned_ms: int = 0  # The time in the name of the last segment that a prune has deleted.
+    # When a prune last examined the chunks for deleted mail. Releases up to 1.0.0 reset this.
+    compacted_ms: int = 0
 
 
 def format_catalog_name(cluster_id: str) -> str:
@@ -60,6 +62,7 @@ def read_catalog(store: BackupStore, cluster_id: str) -> BackupCatalog:
     name = format_catalog_name(cluster_id)
     fields = json.loads(unseal(BackupFileKind.CATALOG, name, store.get(name)))
     catalog = BackupCatalog(pruned_ms=fields["pruned_ms"])
+    catalog.compacted_ms = fields.get("compacted_ms", 0)
     for backup_id, entry in fields["backups"].items():
         positions = {int(key): HistoryPosition(*each) for key, each in entry["positions"].items()}
         catalog.backups[backup_id] = CatalogEntry(entry["began_ms"], positions)
@@ -97,9 +100,17 @@ def record_prune(
         if all(entry.is_ahead_of(each) for each in backups.values())
     }
     pruned_ms = max([catalog.pruned_ms, *map(parse_segment_time_ms, segments)])
-    updated = BackupCatalog(backups | newer, pruned_ms)
+    updated = BackupCatalog(backups | newer, pruned_ms, catalog.compacted_ms)
     if catalog.backups and updated != catalog:
         _write_catalog(store, cluster_id, updated)
+
+
+def record_compaction(store: BackupStore, cluster_id: str, time_ms: int) -> None:
+    """Record that all chunks which were due at the given time have been rewritten."""
+    catalog = load_catalog(store, cluster_id)
+    if catalog.backups:
+        catalog.compacted_ms = time_ms
+        _write_catalog(store, cluster_id, catalog)
 
 
 def _write_catalog(store: BackupStore, cluster_id: str, catalog: BackupCatalog) -> None:

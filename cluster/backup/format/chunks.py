@@ -12,6 +12,7 @@ from array import array
 from bisect import bisect_right
 from collections import deque
 from collections.abc import Callable, Container, Iterator, Sequence
+from contextlib import suppress
 from dataclasses import replace
 
 import google_crc32c
@@ -26,6 +27,7 @@ from mailraft.cluster.backup.format.envelope import (
     unseal,
 )
 from mailraft.cluster.backup.format.manifest import BackupChunk, ShardBackup, generate_chunk_file
+from mailraft.cluster.backup.format.replacements import load_replacements
 from mailraft.cluster.backup.format.store import BackupStore, NotStoredError
 from mailraft.internal.v1 import record_pb2
 from mailraft.node.engine import keys
@@ -283,9 +285,37 @@ def read_chunk(store: BackupStore, kind: BackupFileKind, chunk: BackupChunk) -> 
     return rows
 
 
-def read_body_rows(store: BackupStore, chunk: BackupChunk) -> list[Row]:
+def _read_or_follow(
+    store: BackupStore, kind: BackupFileKind, chunk: BackupChunk
+) -> tuple[BackupChunk, bytes]:
+    """Read a chunk, or the one that has replaced it since the caller read the manifest.
+
+    Returns the chunk that was read, and its rows. Raises DamagedBackupError or NotStoredError.
+    """
+    try:
+        return chunk, read_chunk(store, kind, chunk)
+    except NotStoredError:
+        if kind is not BackupFileKind.BODIES:
+            raise
+        records = filter(None, load_replacements(store, chunk.name).values())
+        # An interrupted compaction may have left a record whose chunk was never used.
+        for record in sorted(records, key=lambda each: each.new.rows, reverse=True):
+            new = record.substitute(chunk)
+            if not new.rows:
+                return new, b""
+            with suppress(NotStoredError):
+                return _read_or_follow(store, kind, new)
+        raise
+
+
+def read_body_rows(
+    store: BackupStore, chunk: BackupChunk, *, follows_replacements: bool = True
+) -> list[Row]:
     """Return the rows in a chunk of bodies. Raises DamagedBackupError or NotStoredError."""
-    data = read_chunk(store, BackupFileKind.BODIES, chunk)
+    if follows_replacements:
+        chunk, data = _read_or_follow(store, BackupFileKind.BODIES, chunk)
+    else:
+        data = read_chunk(store, BackupFileKind.BODIES, chunk)
     return decode_rows(chunk.name, build_pack(0, BODY_FAMILY, chunk.rows, data))
 
 
@@ -303,11 +333,14 @@ def find_damage(store: BackupStore, kind: BackupFileKind, chunk: BackupChunk) ->
 def iter_chunks_or_damage(
     store: BackupStore, kind: BackupFileKind, chunks: Sequence[BackupChunk]
 ) -> Iterator[tuple[BackupChunk, bytes | ChunkDamage]]:
-    """Yield each chunk with its rows in snapshot encoding, or with the error of reading it."""
+    """Yield each chunk with its rows in snapshot encoding, or with the error of reading it.
+
+    A chunk that a compaction has just removed is yielded as its replacement.
+    """
 
     def read(chunk: BackupChunk) -> tuple[BackupChunk, bytes | ChunkDamage]:
         try:
-            return chunk, read_chunk(store, kind, chunk)
+            return _read_or_follow(store, kind, chunk)
         except (DamagedBackupError, NotStoredError) as error:
             return chunk, error
 

@@ -28,6 +28,7 @@ class BackupFileKind(enum.StrEnum):
     OWNER = "owner"
     SCRUB = "scrub"
     MARK = "mark"
+    REPLACEMENT = "replacement"
 
 
 class DamagedBackupError(ClusterError):

@@ -11,7 +11,8 @@ from __future__ import annotations
 import errno
 import fcntl
 import os
-from collections.abc import Iterator, Sequence
+import time
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -23,12 +24,18 @@ from mailraft.common import file_status, private_files
 
 _HIDDEN = "."  # The name prefix of temporary files and of the lock file.
 ENCRYPTION_MARKER = "encryption"  # This file exists only in an encrypted store.
+# A temporary file of this age belongs to no running write.
+TEMPORARY_AGE_S_MAX = 3600
 
 
 class StoreBusyError(ClusterError):
     """Another process holds the lock of the backup store."""
 
     reason = "BACKUP_STORE_BUSY"
+
+    @classmethod
+    def for_changed_file(cls, name: str) -> StoreBusyError:
+        return cls(f"another process has changed {name}", "run the command again")
 
 
 class NotStoredError(ClusterError):
@@ -74,6 +81,12 @@ class BackupStore(Protocol):
 
     def put(self, name: str, data: bytes) -> None:
         """Write a file durably, replacing any existing one."""
+
+    def update(self, name: str, change: Callable[[bytes], bytes]) -> None:
+        """Replace the contents of a file with the result of `change`, while holding the lock.
+
+        Raises NotStoredError, or StoreBusyError if the lock is lost or the file changes meanwhile.
+        """
 
     def get(self, name: str, size_bytes: int | None = None) -> bytes:
         """Return the contents of a file, or its first `size_bytes`. Raises NotStoredError."""
@@ -148,6 +161,9 @@ class DirectoryStore:
         except OSError as error:  # The error of a write, such as a full disk, names no file.
             raise OSError(error.errno, error.strerror, str(path)) from error
 
+    def update(self, name: str, change: Callable[[bytes], bytes]) -> None:
+        self.put(name, change(self.get(name)))
+
     def get(self, name: str, size_bytes: int | None = None) -> bytes:
         try:
             with (self._root / name).open("rb") as file:
@@ -209,10 +225,27 @@ class DirectoryStore:
                     "wait until it has finished",
                 ) from None
             if not dry_run:
+                self._remove_temporary_files()
                 self._sync_directories()
             yield
         finally:
             os.close(descriptor)
+
+    def _remove_temporary_files(self) -> None:
+        """Remove the files that killed writes have left, because they may contain mail.
+
+        The log is archived without the lock, so a recent file may still be in use.
+        """
+        for directory in self._list_directories():
+            with suppress(PermissionError):
+                for path in private_files.list_temporary_files(directory):
+                    with suppress(FileNotFoundError):
+                        if abs(time.time() - path.stat().st_mtime) > TEMPORARY_AGE_S_MAX:
+                            path.unlink()
+
+    def _list_directories(self) -> Sequence[Path]:
+        patterns = ("*/", "chunks/*/", "replaced/*/", "clusters/*/", "clusters/*/*/")
+        return [self._root, *(path for pattern in patterns for path in self._root.glob(pattern))]
 
     def _sync_directories(self) -> None:
         """Make the files durable that a process has renamed into place just before it was killed.
@@ -220,9 +253,7 @@ class DirectoryStore:
         A backup reuses such a chunk, a prune trusts such a manifest, and the nodes compact their
         logs through such a segment.
         """
-        patterns = ("*/", "chunks/*/", "clusters/*/", "clusters/*/*/")
-        below = (path for pattern in patterns for path in self._root.glob(pattern))
-        for directory in (self._root, *below):
+        for directory in self._list_directories():
             # This process cannot rely on the files in a directory that it cannot read.
             with suppress(PermissionError):
                 private_files.sync_directory(directory)

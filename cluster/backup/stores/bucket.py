@@ -34,7 +34,7 @@ from __future__ import annotations
 
 import re
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 
 from mailraft.cluster.backup.format.envelope import DamagedBackupError
@@ -96,6 +96,19 @@ class BucketStore:
                     "take a new backup",
                 ) from None
             del self._placeholder_etags[name]
+
+    def update(self, name: str, change: Callable[[bytes], bytes]) -> None:
+        with _translate_errors():
+            try:
+                current = self._bucket.get(name)
+            except ObjectMissingError:
+                raise NotStoredError.for_file(name) from None
+            data = change(current.data)
+            self.confirm_lock()
+            try:
+                self._bucket.put_if(name, data, current.etag)
+            except ObjectChangedError:
+                raise StoreBusyError.for_changed_file(name) from None
 
     def get(self, name: str, size_bytes: int | None = None) -> bytes:
         with _translate_errors():

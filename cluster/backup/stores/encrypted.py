@@ -8,7 +8,7 @@ fingerprint and a checksum, so a wrong key is distinguished from damage.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing, contextmanager
 from pathlib import Path
 
@@ -52,14 +52,22 @@ class EncryptedStore:
     def put(self, name: str, data: bytes) -> None:
         self._store.put(name, self._keys.encrypt(name, data))
 
+    def update(self, name: str, change: Callable[[bytes], bytes]) -> None:
+        def change_encrypted(data: bytes) -> bytes:
+            return self._keys.encrypt(name, change(self._decrypt(name, data)))
+
+        self._store.update(name, change_encrypted)
+
     def get(self, name: str, size_bytes: int | None = None) -> bytes:
-        data = self._store.get(name)
+        return self._decrypt(name, self._store.get(name))[:size_bytes]
+
+    def _decrypt(self, name: str, data: bytes) -> bytes:
         with self._translate_errors(name):
             try:
-                return self._keys.decrypt(name, data)[:size_bytes]
+                return self._keys.decrypt(name, data)
             except encryption.UnknownKeyError:
                 # Another process may be using a key that was added after this one had started.
-                return load_keys(self._key_file).decrypt(name, data)[:size_bytes]
+                return load_keys(self._key_file).decrypt(name, data)
 
     def has(self, name: str) -> bool:
         return self._store.has(name)

@@ -264,10 +264,12 @@ def prune(
 ) -> None:
     """Remove old backups, keeping all data that newer ones need.
 
-    The newest backup is read first, and nothing is removed if it is damaged.
+    The newest backup is read first, and nothing is removed if it is damaged. Chunks that contain
+    deleted mail are then rewritten without it.
 
     Example: mailraft backup prune --store /srv/backup --keep 14
     """
+    from mailraft.cluster.backup.compaction import describe_compaction_problems
     from mailraft.cluster.backup.last_copies import describe_last_copies
     from mailraft.cluster.backup.prune import prune as prune_backups
     from mailraft.cluster.cli.describe import format_size
@@ -286,10 +288,14 @@ def prune(
         )
     if result.last_copies:
         print_warnings([describe_last_copies(result.last_copies)])
+    if result.compaction_problems:
+        print_warnings([describe_compaction_problems(result.compaction_problems)])
     line = (
         f"removed backups={len(result.backups)} chunks={result.chunks} segments={result.segments}"
     )
     line += f" freed={format_size(result.freed_bytes)} kept={result.kept}"
+    if result.compacted_chunks:
+        line += f" compacted={result.compacted_chunks}"
     print_result(output, line, {**asdict(result), "dry_run": dry_run}, dry=dry_run)
 
 

@@ -17,6 +17,7 @@ from typer.testing import CliRunner, Result
 
 import commands
 from backed_up_shard import CLUSTER, BackedUpShard, take_backup
+from churned_store import ChurnedStore
 from mailraft.client import AsyncClient
 from mailraft.client.options import Consistency
 from mailraft.cluster.backup.create import create
@@ -218,3 +219,20 @@ def test_requests_per_thousand_mails(
     prune(store, CLUSTER, 1)
     print(dict(requests))
     assert max(requests.values()) < 100
+
+
+@pytest.mark.usefixtures("server")
+def test_a_prune_compacts_the_chunks_in_a_bucket(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The server accepts the conditional writes that switch both backups to the new chunk."""
+    with closing(ChurnedStore(tmp_path, monkeypatch, "bucket")) as site:
+        site.store = open_backup_store(URL, site.key_file, create=True)
+        site.deliver(10)
+        site.back_up()
+        for number in (1, 2):
+            site.delete([number])
+            site.back_up()
+        assert site.prune(2).compacted_chunks == 1
+        assert site.search_files() == set(range(2, 11))
+        assert verify(site.store, CLUSTER, scratch_directory=tmp_path).problems == []
