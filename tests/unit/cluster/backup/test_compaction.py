@@ -194,11 +194,9 @@ async def test_damage_keeps_the_chunk_and_is_reported(site: ChurnedStore, kind: 
     name = getattr(older.shards[0], kind)[0].name
     intact = site.objects[name]
     site.objects[name] = intact[:-1]
-    for orphan in set(site.objects) - {
-        c.name for b in list_backups(site.store) for c in b.chunks()
-    }:
-        if orphan.startswith("chunks/"):
-            del site.objects[orphan]
+    # A prune that has files to delete would stop earlier, at the damage of the newest backup.
+    used = {chunk.name for each in list_backups(site.store) for chunk in each.chunks()}
+    site.store.delete(*(dict(site.store.list("chunks/")).keys() - used))
     pruning = ScheduledPrune(site.store, CLUSTER)
     await pruning.run(BackupSchedule(keep=2))
     assert "deleted mail may remain" in pruning.problem
