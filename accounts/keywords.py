@@ -2,14 +2,17 @@
 
 The store keeps keywords in lower case, but mail clients expect `$MailFlagBit0` or `ToDo` back as
 they wrote it. The first spelling of each keyword is kept in attributes of the INBOX, so all
-gateways agree on it, and it is included in every backup and account rename.
+gateways agree on it, and it is included in every backup and account rename. A spelling
+that no message needs makes room for a new one, and nodes remove it after a while.
 """
 
 from __future__ import annotations
 
 import logging
+import math
 import re
-from collections.abc import Iterable, Mapping
+import time
+from collections.abc import Collection, Iterable, Mapping
 from typing import Final
 
 from mailraft.client import AsyncClient, Consistency, LevelNotMetError, MailboxRole, errors
@@ -26,7 +29,10 @@ ATTEMPTS_MAX: Final = 5
 # A connection remembers up to this many keywords that have no stored spelling, so that it does not
 # look them up a second time.
 UNSPELLED_MAX: Final = 2_000
+# A spelling may have been removed, so setting its keyword after this time reads it again.
+CACHE_AGE_MAX_S: Final = 60.0
 
+_KEYWORDS_REPORTED_MAX: Final = 1_000  # See Mailbox.keywords_in_use.
 _VALID_KEYWORD = re.compile(r'(?:(?![(){\]%*"\\])[!-~]){1,255}')
 _SYSTEM_KEYWORDS = frozenset({"$answered", "$draft", "$flagged", "$seen"})
 
@@ -38,6 +44,7 @@ class KeywordSpellings:
         self._client, self._account_id = mail, account_id
         self._spellings: dict[str, str] = {}  # The key is the keyword in lower case.
         self._unspelled: set[str] = set()
+        self._loaded_s = -math.inf
 
     def restore_case(self, flags: Iterable[str]) -> list[str]:
         """Return the flags with each keyword in its stored letter case, if that is known."""
@@ -52,7 +59,7 @@ class KeywordSpellings:
             if inbox is None:
                 await self._read_inbox()
             else:
-                self._spellings = parse_spellings(inbox.attributes)
+                self._adopt(inbox.attributes)
             self._record_missing_spelling(unknown)
 
     async def register(self, flags: Iterable[str]) -> None:
@@ -62,12 +69,14 @@ class KeywordSpellings:
         also finds its spelling.
         """
         flags = list(dict.fromkeys(flags))
-        if not self._find_unknown(flags):
+        if not (self._find_unknown(flags) or self._may_be_removed(flags)):
             return
         for _ in range(ATTEMPTS_MAX):
             inbox = await self._read_inbox()
             new = self._find_unknown(flags)
             attributes = _add_spellings(inbox.attributes, new.values())
+            if not new.keys() <= parse_spellings(attributes).keys():
+                attributes = await self._make_room(attributes, flags)
             try:
                 if attributes != dict(inbox.attributes):
                     await self._client.update_mailbox(
@@ -81,7 +90,7 @@ class KeywordSpellings:
                 continue  # The next read shows which spellings were stored.
             except errors.LimitReachedError:
                 break
-            self._spellings = parse_spellings(attributes)
+            self._adopt(attributes)
             break
         # If the spelling cannot be stored, the keyword is still accepted, and works in lower case.
         if unstored := self._find_unknown(flags):
@@ -92,8 +101,28 @@ class KeywordSpellings:
         inbox = await self._client.get_mailbox(
             self._account_id, MailboxRole.INBOX, consistency=Consistency.LEASE
         )
-        self._spellings = parse_spellings(inbox.attributes)
+        self._adopt(inbox.attributes)
         return inbox
+
+    def _adopt(self, attributes: Mapping[str, str]) -> None:
+        self._spellings = parse_spellings(attributes)
+        self._loaded_s = time.monotonic()
+
+    def _may_be_removed(self, flags: Iterable[str]) -> bool:
+        is_old = time.monotonic() - self._loaded_s > CACHE_AGE_MAX_S
+        return is_old and any(each.lower() in self._spellings for each in flags)
+
+    async def _make_room(self, attributes: dict[str, str], flags: list[str]) -> dict[str, str]:
+        """Return attributes in which the new keywords replace the oldest unused spellings."""
+        mailboxes = await self._client.list_mailboxes(
+            self._account_id, consistency=Consistency.LEASE
+        )
+        needed = {each.lower() for each in flags}
+        for mailbox in mailboxes:
+            if len(mailbox.keywords_in_use) >= _KEYWORDS_REPORTED_MAX:
+                return attributes  # The list is incomplete, so any spelling may be in use.
+            needed.update(mailbox.keywords_in_use)
+        return _replace_unused(attributes, self._find_unknown(flags).values(), needed)
 
     def _find_unknown(self, flags: Iterable[str]) -> dict[str, str]:
         """Return the keywords among the flags that have not been looked up yet.
@@ -123,6 +152,30 @@ def parse_spellings(attributes: Mapping[str, str]) -> dict[str, str]:
         for word in attributes.get(f"{ATTRIBUTE_PREFIX}{number}", "").split()
         if _VALID_KEYWORD.fullmatch(word)
     }
+
+
+def _replace_unused(
+    attributes: dict[str, str], spellings: Iterable[str], needed: Collection[str]
+) -> dict[str, str]:
+    """Return the INBOX attributes with more spellings, and without the oldest unused ones.
+
+    The newest ones stay if possible, because another connection may be about to set their keywords.
+    """
+    kept = parse_spellings(attributes)
+    missing = [each for each in spellings if each.lower() not in kept]
+    unused = [key for key in kept if key not in needed]
+    if not unused:
+        return attributes
+    # A spare attribute covers the space that is lost at the end of each, and the next keywords.
+    wanted_bytes = sum(len(each) + 1 for each in missing) + ATTRIBUTE_MAX_BYTES
+    for key in unused:
+        wanted_bytes -= len(kept.pop(key)) + 1
+        if wanted_bytes <= 0:
+            break
+    others = {
+        key: value for key, value in attributes.items() if not key.startswith(ATTRIBUTE_PREFIX)
+    }
+    return _add_spellings(others, [*kept.values(), *missing])
 
 
 def _add_spellings(attributes: Mapping[str, str], spellings: Iterable[str]) -> dict[str, str]:

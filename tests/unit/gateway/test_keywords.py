@@ -84,3 +84,27 @@ async def test_spellings_survive_import_and_export(client, tmp_path):
     for _ in range(2):
         await Exporter(client, ALICE, open_target(target, ExportFormat.MAILDIR)).run()
         assert (target / "dovecot-keywords").read_text() == "0 $MailFlagBit0\n"
+
+
+async def test_unused_spellings_make_room_for_new_ones(client):
+    """The oldest unused ones go first, and one that a message has stays."""
+    old = [f"Keyword{number:04}" for number in range(1_000)]
+    await KeywordSpellings(client, "alice").register(old)
+    await client.deliver(b"Subject: a\r\n\r\n", to=["alice"], keywords=["keyword0000"])
+    await KeywordSpellings(client, "alice").register(["NewKeyword01"])
+    found = await restore_case(client, "keyword0000", "keyword0001", "keyword0500", "newkeyword01")
+    assert found == ["Keyword0000", "keyword0001", "Keyword0500", "NewKeyword01"]
+
+
+async def test_a_connection_stores_a_spelling_again_after_its_removal(client, monkeypatch):
+    """Its cache would otherwise leave the keyword in lower case for all other connections."""
+    spellings = KeywordSpellings(client, "alice")
+    await spellings.register(["ToDo"])
+    inbox = await client.find_mailbox("alice", "INBOX")
+    await client.update_mailbox(
+        "alice", inbox.id, attributes={}, keep_reserved_attributes=False, etag=inbox.etag
+    )
+    assert await restore_case(client, "todo") == ["todo"]
+    monkeypatch.setattr("mailraft.accounts.keywords.CACHE_AGE_MAX_S", -1)
+    await spellings.register(["ToDo"])
+    assert await restore_case(client, "todo") == ["ToDo"]
