@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Generator, Iterable, Iterator
 from contextlib import closing
 from dataclasses import replace
+from itertools import islice
 
 import google_crc32c
 
@@ -51,6 +52,7 @@ from mailraft.wire.data_kinds import Operation
 # Callers keep the leader hint with the highest term, which may be one of the empty shard.
 _TERMS_SKIPPED = 1 << 16
 _PACK_ROWS_MAX = 2_000  # This bounds the time for which a pack blocks the event loop of a node.
+_SCANNED_MESSAGES_MAX = 500
 
 
 class PinnedShard(ShardState):
@@ -197,5 +199,8 @@ async def move_cold_bodies(target: RestoreTarget, snapshot: AccountSnapshot) -> 
     if target.cold is None:
         return
     group = find_shard(target.map, snapshot.account_id)
-    for record in snapshot.iter_messages():
-        await target.cold.add(group, snapshot, [(record, tokens.format_message_id(record.message))])
+    messages = snapshot.iter_messages()
+    # A registration rarely waits, so the scan of a large account would block the event loop.
+    while batch := await call_in_thread(lambda: list(islice(messages, _SCANNED_MESSAGES_MAX))):
+        pairs = [(each, tokens.format_message_id(each.message)) for each in batch]
+        await target.cold.add(group, snapshot, pairs)
