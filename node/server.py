@@ -125,7 +125,8 @@ from mailraft.node.repair.repairs import RepairManager
 from mailraft.node.repair.scrub import SavedCopy, Scrub
 from mailraft.node.repair.service import RepairService
 from mailraft.node.replica.shard import Replica
-from mailraft.node.replica.worklist import ReplicaWorklist, is_mail_leader
+from mailraft.node.replica.worklist import ReplicaWorklist, is_mail_leader, is_mail_replica
+from mailraft.node.runtime.deletion_markers import MarkerCompactor
 from mailraft.node.runtime.dropped_replicas import DroppedReplicaReclaimer
 from mailraft.node.runtime.erasure_schedule import ErasureScheduler, declare_wal_trimming
 from mailraft.node.runtime.full_disk_purge import FullDiskPurger
@@ -140,6 +141,7 @@ from mailraft.node.search_index.copying import LeaderIndexClient
 from mailraft.node.search_index.manager import SearchIndex
 from mailraft.node.services.base import BoundService, HandlerWrapper
 from mailraft.node.services.full_suppression_lists import FullSuppressionLists
+from mailraft.node.services.leftovers.sweeper import LeftoverSweeper
 from mailraft.node.services.names.pointers import NamePointers
 from mailraft.node.services.names.service import NamePointerService
 from mailraft.node.services.names.shard_calls import PointerClient
@@ -389,6 +391,23 @@ class NodeServer:
         )
 
     @cached_property
+    def leftover_sweeper(self) -> LeftoverSweeper:
+        """The task that removes what deleted accounts, aliases and messages have left behind."""
+        leaders = self._new_worklist(is_mail_leader)
+        return LeftoverSweeper(
+            self,
+            PointerClient(self, self._channels),
+            Throttle(self.budget),
+            replicas=partial(self._replicas_to_maintain, leaders),
+            dismiss=leaders.dismiss,
+            is_ready=self._is_ready_for_sweep,
+        )
+
+    def _is_ready_for_sweep(self, replica: Replica) -> bool:
+        is_restoring = self.cluster.current().HasField("restore")
+        return not is_restoring and self.name_pointers.has_all_targets(replica)
+
+    @cached_property
     def archive_holds(self) -> ArchiveHolds:
         """The log entries that are kept for the backup service."""
         return ArchiveHolds(self._store, now_s)
@@ -625,6 +644,9 @@ class NodeServer:
             are_peers_serving=self.digest_exchange.are_peers_serving,
         ).declare_task()
         yield declare_wal_trimming(self._store)
+        yield self.leftover_sweeper.declare_task()
+        replicas = self._new_worklist(is_mail_replica)
+        yield MarkerCompactor(self._store, replicas, lambda: self._space.full).declare_task()
         yield ErasureScheduler(self._store, self.wall_ms, lambda: self._space.full).declare_task()
 
     def _list_full_shards(self) -> Iterable[Replica]:

@@ -211,6 +211,8 @@ DIVERGENCE_POINTS = 8
 CLUSTER_RESTORE = 10
 # A new account numbers its messages and mailboxes from the clock, and a copy above its source.
 UNIQUE_IDS = 10
+# Tombstones are archived, and leaders remove what deleted accounts and aliases have left behind.
+LEFTOVERS = 10
 
 # A node sends its feature level under this key in the response to a Hello.
 _METADATA_KEY = "mailraft-feature-level"
@@ -426,6 +428,11 @@ GATED: Mapping[str, int] = MappingProxyType(
         "mailraft.internal.v1.CreateAccount.first_mailbox": UNIQUE_IDS,
         "mailraft.internal.v1.DeleteAccount.record_next_mailbox": UNIQUE_IDS,
         "mailraft.internal.v1.AccountTombstone.next_mailbox": UNIQUE_IDS,
+        "mailraft.internal.v1.DeleteAccount.archive_tombstone": LEFTOVERS,
+        "mailraft.internal.v1.Command.remove_leftovers": LEFTOVERS,
+        "mailraft.internal.v1.AccountTombstone.applied_floors": LEFTOVERS,
+        "mailraft.internal.v1.TombstoneArchiveRecord": LEFTOVERS,
+        "mailraft.internal.v1.ArchivedSpellingsRecord": LEFTOVERS,
         "mailraft.internal.v1.ChoreKind.CHORE_KIND_PURGE_MAILBOX": MAILBOX_TOMBSTONES,
         "mailraft.internal.v1.UndeleteMessages.ignore_quota": IGNORE_QUOTA,
         "mailraft.internal.v1.Command.adjust_clock": CLOCK_JUMPS,
@@ -577,6 +584,7 @@ UNGATED: Mapping[str, str] = MappingProxyType(
         "mailraft.internal.v1.PackService.DetachPacks": "its handler checks the feature level",
         "mailraft.internal.v1.PackService.ClaimPacks": "its handler checks the feature level",
         "mailraft.internal.v1.ColdStorageService.ReadProbe": "an older node counts as not ready",
+        "mailraft.internal.v1.NamePointerService.DescribeNames": "the names count as being in use",
         "mailraft.internal.v1.RecoveryService.Survey": "operator tools work without it",
         "mailraft.internal.v1.RecoveryService.Force": "operator tools work without it",
         "mailraft.internal.v1.RecoveryService.DropCopies": "operator tools work without it",

@@ -10,7 +10,7 @@ These alternatives were rejected:
 
 - A cache would hide a new alias.
 - A list in the target's account would miss the aliases that are older than the account.
-- Deleting a pointer would race with a write that adds the target again.
+- Deleting a pointer with its target would race with a write that adds the target again.
 """
 
 from __future__ import annotations
@@ -58,6 +58,11 @@ def list_queried_keys(base_name: str, delimiters: str, domains: Iterable[str]) -
     """Return the keys for a user and its extensions in some domains, or else in any domain."""
     readings = product({"", *delimiters}, set(domains) or {_ANY_DOMAIN})
     return [_make_key(base_name, delimiter, domain) for delimiter, domain in readings]
+
+
+def is_key(folded: str) -> bool:
+    """Return whether a stored pointer has the key of a target in place of a folded name."""
+    return folded.startswith("T")
 
 
 def _list_splits(local_part: str) -> Iterator[tuple[str, str]]:

@@ -17,6 +17,7 @@ from mailraft.wire import limits
 from mailraft.wire.documents import FORMER_NAMES
 
 PREFIX: Final = FORMER_NAMES.prefix
+_COMPARED_LENGTH: Final = len(PREFIX) + 32
 
 
 async def record_former_name(client: AsyncClient, account_id: str, name: str) -> None:
@@ -45,19 +46,25 @@ async def is_former_name(client: AsyncClient, account_id: str, name: str, delete
 
 
 async def remove_outdated(
-    client: AsyncClient, account_ids: Iterable[str], deleted_ms: Mapping[str, int]
+    client: AsyncClient,
+    account_ids: Iterable[str],
+    deleted_ms: Mapping[str, int],
+    archived_ms: Mapping[bytes, int] | None = None,
 ) -> None:
     """Remove from restored accounts the former names that another account has had since.
 
     `deleted_ms` has the time at which each name was last deleted in the cluster that was backed up.
+    `archived_ms` has such times by the first 16 bytes of the SHA-256 hash of the name.
     """
-    latest_ms = {_locate(name): time_ms for name, time_ms in deleted_ms.items()}
+    latest_ms = {PREFIX + digest.hex(): time_ms for digest, time_ms in (archived_ms or {}).items()}
+    for name, time_ms in deleted_ms.items():
+        latest_ms[_locate(name)[:_COMPARED_LENGTH]] = time_ms
     for account_id in account_ids:
         with suppress(errors.AccountNotFoundError):
             async for each in client.list_documents(
                 account_id, PREFIX, with_content=True, consistency=Consistency.LINEARIZABLE
             ):
-                time_ms = latest_ms.get(each.name, 0)
+                time_ms = latest_ms.get(each.name[:_COMPARED_LENGTH], 0)
                 if not each.content.isdigit() or time_ms not in (0, int(each.content)):
                     await client.write_documents(account_id, [DeleteDocument(each.name)])
 

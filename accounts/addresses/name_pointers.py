@@ -7,8 +7,8 @@ These alternatives were rejected:
   day.
 - With an index of spellings in each name's own shard, an unknown recipient would cost a read of
   every shard.
-- Deleting a pointer would race with the creation of the same name in the other shard. Pointers
-  therefore keep the names of deleted accounts and aliases.
+- Deleting a pointer with its name would race with the creation of that name in the other shard.
+  Nodes therefore remove it later (node/mailstore/accounts/pointer_expiry.py).
 """
 
 from __future__ import annotations

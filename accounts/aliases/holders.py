@@ -14,7 +14,7 @@ from mailraft.client import AsyncClient
 from mailraft.wire.addresses import fold
 from mailraft.wire.name_search import get_domain
 
-# Pointers are never deleted. For a user who has discarded more aliases, a search is cheaper.
+# Pointers outlast their aliases. For a user who has discarded more aliases, a search is cheaper.
 OBSOLETE_POINTERS_MAX: Final = 32
 
 

@@ -29,13 +29,18 @@ class ShardDeletions:
     successors: dict[str, str] = field(default_factory=dict)
 
     def add_rows(self, rows: Iterable[tuple[bytes, bytes]]) -> None:
-        """Examine the next rows of the shard's state, in which accounts precede aliases."""
+        """Examine the next rows of the shard's state, in which deletions precede aliases."""
         for key, value in rows:
             if key < keys.SHARD_ROWS:
                 is_tombstone = key == keys.tombstone(key[: keys.ACCOUNT_HEADER_BYTES + key[2]])
                 if is_tombstone and parse_slot(key) in self.slots:
                     tombstone = record_pb2.AccountTombstone.FromString(value)
                     self.deleted_ms[keys.parse_account(key).decode()] = tombstone.deleted_ms
+            elif key < keys.RECENT_DELETIONS[1]:
+                deleted_ms, prefix = keys.parse_recent_deletion(key)
+                if parse_slot(prefix) in self.slots:
+                    name = keys.parse_account(prefix).decode()
+                    self.deleted_ms[name] = max(deleted_ms, self.deleted_ms.get(name, 0))
             elif keys.ALIASES[0] <= key < keys.ALIASES[1]:
                 name = keys.alias_name(key)
                 targets = record_pb2.AliasRecord.FromString(value).targets

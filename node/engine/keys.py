@@ -14,6 +14,7 @@ split can delete the accounts of many slots at once. Shard-wide rows sort after 
 
 from __future__ import annotations
 
+import hashlib
 import struct
 from collections.abc import Iterable
 
@@ -346,6 +347,11 @@ def parse_thread(key: bytes) -> int:
     return int.from_bytes(key[-U64.size :])
 
 
+def keywords(prefix: bytes) -> tuple[bytes, bytes]:
+    """Return the half-open range of all keyword() keys of an account."""
+    return prefix + bytes((_KEYWORD,)), prefix + bytes((_KEYWORD + 1,))
+
+
 def keyword(prefix: bytes, mailbox: int, name: bytes = b"") -> bytes:
     """Return the key that counts the messages in a mailbox that have a keyword."""
     return prefix + _FAMILY_U32.pack(_KEYWORD, mailbox) + name
@@ -391,6 +397,11 @@ def parse_message_number(key: bytes) -> int:
 def tombstone(prefix: bytes) -> bytes:
     """Return the key of the tombstone that remains after an account is deleted."""
     return prefix + bytes((_TOMBSTONE,))
+
+
+def is_tombstone(key: bytes) -> bool:
+    """Return whether the key of one of an account's rows is that of its tombstone."""
+    return key[ACCOUNT_HEADER_BYTES + key[2]] == _TOMBSTONE
 
 
 def account_rows(prefix: bytes) -> tuple[bytes, bytes]:
@@ -599,9 +610,23 @@ def name_pointers(slot: int) -> bytes:
 
 
 def name_pointer(slot: int, folded: str, name: str = "") -> bytes:
-    """Return the key that lists a name as a spelling of a folded name. The value is empty."""
+    """Return the key that lists a name as a spelling of a folded name.
+
+    The value is empty, or the time at which the pointer was found to lead nowhere.
+    """
     encoded = folded.encode()
     return name_pointers(slot) + U16.pack(len(encoded)) + encoded + name.encode()
+
+
+NAME_POINTERS = (_SHARD + b"\x15", _SHARD + b"\x16")  # The half-open range of all name pointers.
+
+
+def parse_name_pointer(key: bytes) -> tuple[int, str, str]:
+    """Return the slot, the folded name and the name in a name_pointer() key."""
+    offset = len(NAME_POINTERS[0])
+    slot, size = struct.unpack_from(">HH", key, offset)
+    names = key[offset + 2 * U16.size :]
+    return slot, names[:size].decode(), names[size:].decode()
 
 
 FEED_HEAD = _SHARD + b"\x16"
@@ -624,6 +649,50 @@ def divergence_points(prefix: bytes) -> bytes:
 def divergence_point(prefix: bytes, history: int) -> bytes:
     """Return the key that records how much of an account survived one forced recovery."""
     return divergence_points(prefix) + U32.pack(history)
+
+
+# ---- state: deleted accounts ---------------------------------------------------------------------
+
+TOMBSTONE_ARCHIVE_RECORD = _SHARD + b"\x19"
+# The half-open range of all recent_deletion() keys. A backup must read them before the aliases.
+RECENT_DELETIONS = (_SHARD + b"\x00", _SHARD + b"\x01")
+NAME_DIGEST_BYTES = 16
+_ARCHIVED_TOMBSTONE, _ARCHIVED_SPELLINGS = b"\x01", b"\x02"
+
+
+def archive(slot: int) -> bytes:
+    """Return the prefix of the rows that a slot keeps permanently about deleted accounts."""
+    return _SHARD + b"\x1a" + U16.pack(slot)
+
+
+def archived_tombstone(prefix: bytes) -> bytes:
+    """Return the key of an account's tombstone in the archive, which has a hash for the name."""
+    return archive(parse_slot(prefix)) + _ARCHIVED_TOMBSTONE + _hash_name(parse_account(prefix))
+
+
+def is_archived_tombstone(key: bytes) -> bool:
+    """Return whether a key of the archive is that of a tombstone. It ends with the name's hash."""
+    return key[:-NAME_DIGEST_BYTES].endswith(_ARCHIVED_TOMBSTONE)
+
+
+def archived_spellings(slot: int, folded: str) -> bytes:
+    """Return the key of the spellings that the deleted accounts with a folded name have had."""
+    return archive(slot) + _ARCHIVED_SPELLINGS + _hash_name(folded.encode())
+
+
+def _hash_name(name: bytes) -> bytes:
+    return hashlib.sha256(name).digest()[:NAME_DIGEST_BYTES]
+
+
+def recent_deletion(time_ms: int, prefix: bytes = b"") -> bytes:
+    """Return the key of the index that orders archived tombstones by time. The value is empty."""
+    return RECENT_DELETIONS[0] + U64.pack(time_ms) + prefix
+
+
+def parse_recent_deletion(key: bytes) -> tuple[int, bytes]:
+    """Return the time and the account's key prefix in a recent_deletion() key."""
+    offset = len(RECENT_DELETIONS[0])
+    return U64.unpack_from(key, offset)[0], key[offset + U64.size :]
 
 
 # ---- state: cold storage -------------------------------------------------------------------------

@@ -713,6 +713,22 @@ class NodeStore:
         """
         compact_dropped(self._backend, marker)
 
+    def get_account_range(self, group: GroupId) -> tuple[bytes, bytes]:
+        """Return the half-open range of the stored keys of all accounts of a replica."""
+        prefix = keys.state_prefix(group, self.generation(group))
+        return prefix, prefix + keys.SHARD_ROWS
+
+    def estimate_compaction_bytes(self, start: bytes, end: bytes) -> int:
+        """Return the working space that `compact_state` needs. Make the call on a worker thread."""
+        return self._backend.read_layout(keys.STATE).estimate_working_bytes(start, end)
+
+    def compact_state(self, start: bytes, end: bytes) -> None:
+        """Drop the deleted rows in a range of stored keys, which scans otherwise pass over.
+
+        Make the call on a worker thread. Raises DiskError or NoSpaceError.
+        """
+        self._backend.compact_range(keys.STATE, start, end)
+
     def forget_dropped(self, markers: Iterable[bytes]) -> None:
         """Record that the disk space of deleted generations has been reclaimed."""
         batch = self._backend.batch()

@@ -23,7 +23,7 @@ from mailraft.node.mailstore.cold import commands as cold
 from mailraft.node.mailstore.documents import commands as documents
 from mailraft.node.mailstore.errors import MailstoreError, UnknownFormatError
 from mailraft.node.mailstore.feed_causes import derive_cause
-from mailraft.node.mailstore.maintenance import derivation, expiry, run_task
+from mailraft.node.mailstore.maintenance import derivation, expiry, leftovers, run_task
 from mailraft.node.mailstore.messages import (
     blobs,
     delivery,
@@ -284,5 +284,6 @@ _IDEMPOTENT_COMMANDS: dict[str, _CommandHandler] = {
     "adjust_clock": adjust.apply,
     "reset_request_count": shard_clock.reset_request_count,
     "update_name_pointers": name_pointers.update,
+    "remove_leftovers": leftovers.remove,
 }
 _ACTIONS = {*_ACCOUNT_COMMANDS, *_IDEMPOTENT_COMMANDS, "deliver", "read_barrier"}

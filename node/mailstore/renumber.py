@@ -32,7 +32,16 @@ def compute_effects(view: View, floor: int) -> tuple[Effect, ...]:
     history of the shard's cold storage.
     """
     counters = (Put(key, value) for key, value in _renumber_rows(view, floor))
-    return (*counters, *forced_recovery.end_history(view))
+    return (*counters, *_record_floor(view, floor), *forced_recovery.end_history(view))
+
+
+def _record_floor(view: View, floor: int) -> Iterator[Effect]:
+    """Yield the write that raises all archived tombstones, which may be too many to rewrite."""
+    stored = view.get(keys.TOMBSTONE_ARCHIVE_RECORD)
+    if stored is not None:
+        record = record_pb2.TombstoneArchiveRecord.FromString(stored)
+        record.recovery_floors.append(floor)
+        yield Put(keys.TOMBSTONE_ARCHIVE_RECORD, record.SerializeToString(deterministic=True))
 
 
 def record_recovery(time_ms: int) -> Effect:
@@ -100,11 +109,16 @@ def _renumber_mailbox(stored: bytes, modseq: int) -> bytes:
 
 def _renumber_tombstone(stored: bytes, floor: int) -> bytes:
     record = record_pb2.AccountTombstone.FromString(stored)
+    raise_tombstone(record, floor)
+    return record.SerializeToString(deterministic=True)
+
+
+def raise_tombstone(record: record_pb2.AccountTombstone, floor: int) -> None:
+    """Raise the counters of a deleted account above those of any successor that was lost."""
     record.next_message = raise_wide_counter(record.next_message, floor)
     record.last_uid_validity = raise_counter(record.last_uid_validity, UID_VALIDITIES_LOST_MAX)
     if record.next_mailbox:  # A lower feature level must not store this field.
         record.next_mailbox = raise_counter(record.next_mailbox, MAILBOXES_LOST_MAX)
-    return record.SerializeToString(deterministic=True)
 
 
 def raise_counter(number: int, lost: int) -> int:

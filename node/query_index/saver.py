@@ -175,7 +175,8 @@ async def _find_large_accounts(replica: Replica, throttle: Throttle) -> list[byt
             for name, record in accounts
             if record.used_messages >= cache.LARGE_ACCOUNT_MESSAGES
         ]
-        await throttle.pace(0, len(accounts), ACCOUNTS_PER_S)
+        # A page with few accounts has read tombstones instead, unless it is the last one.
+        await throttle.pace(0, _SCANNED_ACCOUNTS if after else len(accounts), ACCOUNTS_PER_S)
         if not after:
             break
     return prefixes

@@ -8,13 +8,14 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Iterator
-from itertools import islice
+from itertools import chain, islice
 from typing import Final
 
 from mailraft.internal.v1 import record_pb2
 from mailraft.internal.v1 import recovery_service_pb2 as pb
 from mailraft.node.common.interfaces import View
 from mailraft.node.engine import keys
+from mailraft.node.mailstore.accounts import tombstones
 from mailraft.node.mailstore.accounts.account_change import account_key_prefix
 from mailraft.node.mailstore.queries import logins, queries
 from mailraft.node.mailstore.queries.documents import scan_documents
@@ -92,15 +93,16 @@ def iter_names(view: View) -> Iterator[pb.CopiedNames]:
 def _iter_entries(view: View, slots: range) -> Iterator[pb.CopiedNames]:
     for _, name, record in logins.scan_aliases(view, b"", slots=slots):
         yield pb.CopiedNames(aliases=[pb.CopiedAlias(name=name, record=record)])
-    for name, _ in queries.scan_account_names(view, "", slots):
-        if deletion := read_deletion(view, name):
-            yield pb.CopiedNames(deletions=[deletion])
+    unarchived = (name for name, _ in queries.scan_account_names(view, "", slots))
+    for name in chain(unarchived, tombstones.scan_recent_names(view, slots)):
+        deletion = read_deletion(view, name)
+        # An empty entry counts towards the size of a step.
+        yield pb.CopiedNames(deletions=[deletion] if deletion else [])
 
 
 def read_deletion(view: View, account_id: str) -> pb.CopiedDeletion | None:
     """Return the last deletion of an account with a name, if there was one."""
-    stored = view.get(keys.tombstone(account_key_prefix(account_id)))
-    if stored is None:
+    tombstone = tombstones.read(view, account_key_prefix(account_id))
+    if tombstone is None:
         return None
-    tombstone = record_pb2.AccountTombstone.FromString(stored)
     return pb.CopiedDeletion(account_id=account_id, tombstone=tombstone)

@@ -21,7 +21,9 @@ from mailraft.accounts.logins import web_documents
 from mailraft.client import AsyncClient, Consistency
 from mailraft.cluster.backup.restoring.account import iter_account_ids
 from mailraft.cluster.backup.restoring.replay import RestoredShard
+from mailraft.node.mailstore.accounts import tombstones
 from mailraft.node.mailstore.queries import documents, logins, queries
+from mailraft.node.mailstore.splits import ownership
 from mailraft.node.services.convert import to_account
 from mailraft.wire import errors
 from mailraft.wire.documents import PUSH_SUBSCRIPTIONS, get_kind
@@ -48,6 +50,7 @@ class SavedNames:
     def __init__(self) -> None:
         self._entries: list[DirectoryEntry] = []
         self._deleted_ms: dict[str, int] = {}
+        self._archived_ms: dict[bytes, int] = {}
         self._renamed: list[str] = []
         self._has_web_records = False
 
@@ -57,6 +60,7 @@ class SavedNames:
         for name, _ in queries.scan_account_names(view, ""):
             if shard.owns(name) and (deleted_ms := queries.deletion_time_ms(view, name)):
                 self._deleted_ms[name] = deleted_ms
+        self._archived_ms.update(tombstones.scan_archived_times(view, ownership.read_slots(view)))
         for name in iter_account_ids(shard):
             account = to_account(name, queries.get_account(view, name))
             account.predecessor_deleted_time_ms = self._deleted_ms.get(name, 0)
@@ -74,7 +78,9 @@ class SavedNames:
 
     async def restore(self, client: AsyncClient) -> list[str]:
         """Restore the aliases whose names are unused, and return notes for the operator."""
-        await former_names.remove_outdated(client, self._renamed, self._deleted_ms)
+        await former_names.remove_outdated(
+            client, self._renamed, self._deleted_ms, self._archived_ms
+        )
         stale, notes = await self._find_stale_targets(client)
         # A catch-all must not receive the mail of an alias that is still missing.
         for entry in sorted(self._entries, key=lambda each: each.name.startswith("@")):

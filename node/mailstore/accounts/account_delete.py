@@ -3,7 +3,7 @@
 The account record is deleted immediately, so no later call finds the account. A tombstone of about
 50 bytes keeps its last state permanently. A later account with the same name starts above that
 state: it has a later incarnation, higher UIDVALIDITY values (RFC 9051 section 2.3.1.1) and message
-numbers that were never used before.
+numbers that were never used before. From feature level 10, it is archived (tombstones.py).
 
 References to bodies are released message by message, up to 1,000 per command, and the remaining
 rows are then removed with one range deletion. Until that has finished, creating an account with the
@@ -19,7 +19,7 @@ from itertools import islice
 from mailraft.internal.v1 import command_pb2, feed_pb2, record_pb2
 from mailraft.node.engine import keys
 from mailraft.node.mailstore import feed_records, rules
-from mailraft.node.mailstore.accounts import logins, name_pointers
+from mailraft.node.mailstore.accounts import logins, name_pointers, tombstones
 from mailraft.node.mailstore.accounts.account_change import open_account, to_account_state
 from mailraft.node.mailstore.documents import rows as document_rows
 from mailraft.node.mailstore.errors import MailstoreError
@@ -62,6 +62,8 @@ def delete(context: CommandContext, command: command_pb2.DeleteAccount) -> comma
     context.txn.delete(keys.account_record(prefix))
     if clear(context, prefix):
         task_queue.enqueue(context.txn, task_queue.NOW, task_queue.CLEAR_ACCOUNT, prefix)
+    if command.archive_tombstone:
+        tombstones.archive(context, prefix)
     if command.alias_target:
         logins.put_alias(context, command.account_id, [command.alias_target])
     return command_pb2.Reply(format=rules.FORMAT, deleted=command_pb2.DeleteOutcome(), state=state)
@@ -113,7 +115,7 @@ def read_tombstone(txn: Transaction, prefix: bytes) -> record_pb2.AccountTombsto
     A new account starts its counters above those of the tombstone. Raises OVERLOADED while the data
     of the deleted account is still being removed.
     """
-    tombstone = txn.read(keys.tombstone(prefix), record_pb2.AccountTombstone)
+    tombstone = tombstones.read(txn, prefix)
     if tombstone is not None and tombstone.clearing:
         raise MailstoreError(
             error_pb2.ERROR_REASON_OVERLOADED,

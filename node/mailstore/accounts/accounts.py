@@ -5,7 +5,13 @@ from __future__ import annotations
 from mailraft.internal.v1 import command_pb2, record_pb2
 from mailraft.node.engine import keys
 from mailraft.node.mailstore import rules
-from mailraft.node.mailstore.accounts import account_delete, logins, mailbox_change, name_pointers
+from mailraft.node.mailstore.accounts import (
+    account_delete,
+    logins,
+    mailbox_change,
+    name_pointers,
+    tombstones,
+)
 from mailraft.node.mailstore.accounts.account_change import (
     AccountChange,
     account_key_prefix,
@@ -49,6 +55,8 @@ def create_account(
         )
     name_pointers.check_round(context, command.pointer_round)
     tombstone = account_delete.read_tombstone(context.txn, prefix)
+    if tombstone is not None:
+        tombstones.unarchive(context.txn, prefix)
     if alias is not None:
         context.txn.delete(alias_key)
         # Gateways ignore alias targets that are older than the deletion of an account. Those that

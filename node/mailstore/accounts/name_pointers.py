@@ -1,7 +1,8 @@
 """The rows that lead from a folded name to its stored spellings (docs/design/gateway.md).
 
-A pointer is stored before its name is created, and is never deleted. It may therefore lead nowhere,
-but a name that lacks its pointer does not exist. The same holds for the pointers of a target.
+A pointer is stored before its name is created, and outlasts it (pointer_expiry.py). It may lead
+nowhere, but a name that lacks its pointer does not exist. The same holds for the pointers of a
+target.
 """
 
 from __future__ import annotations

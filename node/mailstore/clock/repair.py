@@ -171,6 +171,18 @@ def _repair_alias(row: _Row, alias: record_pb2.AliasRecord) -> None:
         alias.created_ms = max(1, alias.created_ms - rules.CLOCK_SKEW_MS)
 
 
+def _repair_recent_deletion(row: _Row, _value: bytes) -> None:
+    deleted_ms, prefix = keys.parse_recent_deletion(row.key)
+    if deleted_ms <= row.now_ms:
+        return
+    row.txn.delete(row.key)
+    row.txn.put(keys.recent_deletion(row.rewound_to_ms, prefix), b"")
+    # The name may have been used again, after the repair had passed the rows of its account.
+    for key in (keys.archived_tombstone(prefix), keys.tombstone(prefix)):
+        if tombstone := row.txn.edit(key, record_pb2.AccountTombstone):
+            row.redate(tombstone, "deleted_ms")
+
+
 def _repair_free_body(row: _Row, _value: bytes) -> None:
     due_ms, index, ordinal = keys.parse_free_body(row.key)
     blob = row.txn.read(keys.blob(index, ordinal), record_pb2.BlobRecord)
@@ -217,6 +229,7 @@ _ACCOUNT_ROWS: dict[int, _RowRepair] = {
 }
 # These ranges are in key order.
 _SHARD_ROWS: tuple[tuple[tuple[bytes, bytes], _RowRepair], ...] = (
+    (keys.RECENT_DELETIONS, _repair_recent_deletion),
     ((keys.free_body(0), keys.free_body(rules.LATEST_MS)), _repair_free_body),
     (keys.ALIASES, _edit(record_pb2.AliasRecord, _repair_alias)),
     (

@@ -15,6 +15,7 @@ from mailraft.internal.v1 import command_pb2, record_pb2
 from mailraft.node.common.interfaces import View
 from mailraft.node.engine import keys
 from mailraft.node.mailstore import rules
+from mailraft.node.mailstore.accounts import tombstones
 from mailraft.node.mailstore.accounts.account_change import account_key_prefix
 from mailraft.node.mailstore.clock import jumps
 from mailraft.node.mailstore.queries.changes import state_too_old_error
@@ -121,11 +122,8 @@ def _find_first_modseq_since(
 
 
 def _yield_account_deletion(view: View, prefix: bytes, since_ms: int) -> Iterator[ShardFeedChange]:
-    stored = view.get(keys.tombstone(prefix))
-    if stored is None:
-        return
-    row = record_pb2.AccountTombstone.FromString(stored)
-    if row.deleted_ms >= since_ms:
+    row = tombstones.read(view, prefix)
+    if row is not None and row.deleted_ms >= since_ms:
         change = record_pb2.ObjectChange(
             object=record_pb2.OBJECT_KIND_ACCOUNT, change=record_pb2.CHANGE_KIND_DESTROYED
         )

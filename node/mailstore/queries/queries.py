@@ -17,6 +17,7 @@ from mailraft.internal.v1 import command_pb2, record_pb2
 from mailraft.node.common.interfaces import View
 from mailraft.node.engine import keys
 from mailraft.node.mailstore import rules
+from mailraft.node.mailstore.accounts import tombstones
 from mailraft.node.mailstore.accounts.account_change import (
     account_key_prefix,
     account_not_found_error,
@@ -28,6 +29,7 @@ from mailraft.node.mailstore.splits import ownership
 from mailraft.v1 import error_pb2
 
 ROWS_MAX = 1_000  # The maximum number of records in one page.
+SKIPPED_TOMBSTONES_MAX = 100  # A page of accounts ends after this many deleted ones.
 KEYWORDS_REPORTED_MAX = 1_000  # The maximum number of keywords that are reported for one mailbox.
 # The maximum number of rows that one UID listing scans, to limit the time spent on the event loop.
 UIDS_MAX = 4_000
@@ -95,6 +97,12 @@ def get_account(view: View, account_id: str) -> record_pb2.AccountRecord:
 
 def deletion_time_ms(view: View, account_id: str) -> int:
     """Return when an account with this id was last deleted, or 0 if that has never happened."""
+    tombstone = tombstones.read(view, account_key_prefix(account_id))
+    return 0 if tombstone is None else tombstone.deleted_ms
+
+
+def get_predecessor_deletion_ms(view: View, account_id: str) -> int:
+    """Return `deletion_time_ms` for an existing account, whose predecessor is never archived."""
     stored = view.get(keys.tombstone(account_key_prefix(account_id)))
     return 0 if stored is None else record_pb2.AccountTombstone.FromString(stored).deleted_ms
 
@@ -106,7 +114,7 @@ def get_account_state(view: View, account_id: str) -> command_pb2.AccountState:
 def scan_account_names(
     view: View, after: str, slots: range = ownership.ALL_SLOTS
 ) -> Iterator[tuple[str, bytes]]:
-    """Yield the id and key prefix of each existing or deleted account that follows `after`.
+    """Yield the id and key prefix of each account or unarchived tombstone that follows `after`.
 
     An empty `after` starts at the first account. Each account costs one seek, however many messages
     it has. The order is stable but not alphabetical.
@@ -125,15 +133,21 @@ def list_accounts(
 ) -> tuple[list[tuple[str, record_pb2.AccountRecord]], str]:
     """Return a page of the shard's accounts that follow `after`, and the next `after`.
 
-    The second result is empty after the last page. `slots` defaults to those that the shard owns.
+    The second result is empty after the last page. A page that meets many tombstones is short or
+    empty. `slots` defaults to those that the shard owns.
     """
     records: list[tuple[str, record_pb2.AccountRecord]] = []
+    skipped = 0
     for name, prefix in scan_account_names(view, after, slots or ownership.read_slots(view)):
         if len(records) >= _clamp_page_size(count):
             return records, records[-1][0]
         stored = view.get(keys.account_record(prefix))
         if stored is not None:
             records.append((name, record_pb2.AccountRecord.FromString(stored)))
+            continue
+        skipped += 1
+        if skipped == SKIPPED_TOMBSTONES_MAX:
+            return records, name
     return records, ""
 
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 from mailraft.internal.v1 import record_pb2, split_pb2
 from mailraft.node.engine import keys
 from mailraft.node.mailstore import divergence_points, rules
-from mailraft.node.mailstore.accounts import account_delete
+from mailraft.node.mailstore.accounts import account_delete, tombstones
 from mailraft.node.mailstore.transaction import CommandContext
 from mailraft.wire.slots import SLOTS
 
@@ -26,6 +26,7 @@ def prune(context: CommandContext, record: split_pb2.SplitRecord) -> None:
                 context.txn.delete_range(keys.alias(first), keys.alias(end))
                 context.txn.delete_range(keys.name_pointers(first), keys.name_pointers(end))
                 divergence_points.delete_slots(context.txn, first, end)
+                tombstones.delete_slots(context.txn, first, end)
             return
     record.phase, record.pruned_before = split_pb2.SPLIT_PHASE_UNSPECIFIED, b""
 

@@ -135,7 +135,7 @@ class AccountHandler:
         """Return an account with all of its fields and its state, or raise ACCOUNT_NOT_FOUND."""
         record = await self._usage.read_account(replica, account_id, call)
         account, view = convert.to_account(account_id, record), replica.view
-        account.predecessor_deleted_time_ms = queries.deletion_time_ms(view, account_id)
+        account.predecessor_deleted_time_ms = queries.get_predecessor_deletion_ms(view, account_id)
         account.last_login_time_ms = logins.get_last_login_ms(view, account_id)
         account.recovered_time_ms = renumber.read_recovery_time_ms(view)
         documents.add_summary(account, view, record)
@@ -174,6 +174,7 @@ class AccountHandler:
         # The round and the level are not part of the fingerprint, because a retry may find others.
         fingerprint = mutations.fingerprint_action("delete_account", action)
         action.record_next_mailbox = call.node.cluster.feature_level >= feature_levels.UNIQUE_IDS
+        action.archive_tombstone = call.node.cluster.feature_level >= feature_levels.LEFTOVERS
         if request.alias_target:
             action.pointer_round = await prepare_targets(
                 call.node, request.account_id, call.deadline_s, [request.alias_target]
@@ -256,6 +257,15 @@ class _AccountPage:
         records, next_after = scoped_listing.list_accounts(
             point.view, access.get_scope(), after, self._remaining, slots
         )
+        # Tombstones end a step early, but callers may rely on full pages.
+        while next_after and len(records) < self._remaining and not access.get_scope().is_limited:
+            await call.step.checkpoint()
+            if replica.stopped:
+                raise replica.lagging_error("it has stopped")
+            slots = stale_routes.read_listed_slots(replica, call)
+            count = self._remaining - len(records)
+            more, next_after = queries.list_accounts(replica.view, next_after, count, slots)
+            records += more
         for account_id, stored in records:
             record = stored
             if record.doomed_mailboxes:
@@ -265,7 +275,9 @@ class _AccountPage:
                     after = account_id
                     continue
             account = convert.to_account(account_id, record)
-            account.predecessor_deleted_time_ms = queries.deletion_time_ms(replica.view, account_id)
+            account.predecessor_deleted_time_ms = queries.get_predecessor_deletion_ms(
+                replica.view, account_id
+            )
             account.last_login_time_ms = logins.get_last_login_ms(replica.view, account_id)
             if not self._budget.take(account.ByteSize()):
                 return self._set_next_page_token(replica.group, after)

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable, MutableSequence
 from contextlib import suppress
 from typing import Final
 
 from mailraft.node.mailstore.accounts.name_pointers import list_spellings
+from mailraft.node.mailstore.accounts.pointer_expiry import list_archived_spellings
 from mailraft.node.mailstore.errors import MailstoreError
 from mailraft.node.mailstore.queries import logins, queries
 from mailraft.node.services import validate
@@ -17,6 +19,7 @@ from mailraft.node.services.names.service import FOLDED_NAME_MAX_BYTES
 from mailraft.v1 import login_pb2 as pb
 from mailraft.wire import limits, target_pointers
 from mailraft.wire.name_search import get_sort_key
+from mailraft.wire.slots import compute_slot
 
 SPELLINGS_MAX: Final = 32
 HOLDERS_MAX: Final = 1_000
@@ -53,10 +56,18 @@ class NameLookupHandler:
         of_address = list_spellings(view, name, address, SPELLINGS_MAX + 1) if address else []
         response.name_spellings.extend(of_name[:SPELLINGS_MAX])
         response.address_spellings.extend(of_address[:SPELLINGS_MAX])
+        slot = compute_slot(name)
+        _add_missing(response.name_spellings, list_archived_spellings(view, slot, name))
+        if address:
+            _add_missing(response.address_spellings, list_archived_spellings(view, slot, address))
         pointers = find_pointers(call.node)
         if pointers is not None and max(len(of_name), len(of_address)) <= SPELLINGS_MAX:
             response.complete = pointers.is_complete(replica)
         return response
+
+
+def _add_missing(spellings: MutableSequence[str], archived: Iterable[str]) -> None:
+    spellings.extend([each for each in archived if each not in spellings])
 
 
 async def _look_up_holders(

@@ -10,7 +10,7 @@ from mailraft.internal.v1 import command_pb2, name_pointer_service_pb2_grpc, rec
 from mailraft.internal.v1 import name_pointer_service_pb2 as pb
 from mailraft.node.common.interfaces import View
 from mailraft.node.engine import keys
-from mailraft.node.mailstore.accounts import name_pointers
+from mailraft.node.mailstore.accounts import name_pointers, tombstones
 from mailraft.node.mailstore.accounts.account_change import account_key_prefix
 from mailraft.node.mailstore.errors import MailstoreError
 from mailraft.node.mailstore.queries import logins, queries
@@ -31,11 +31,18 @@ from mailraft.wire.addresses import (
 )
 from mailraft.wire.documents import DOMAINS
 from mailraft.wire.name_search import WEB_ACCOUNT
+from mailraft.wire.reserved_attributes import RENAME_COPY
+from mailraft.wire.slots import compute_slot
+from mailraft.wire.tokens import encode_incarnation
 
 PAGE_NAMES: Final = 200
 PAGE_POINTERS: Final = 1_000  # A page ends early with the name that reaches this number.
 FOLDED_NAME_MAX_BYTES: Final = 4_096
 ATTEMPT_TIMEOUT_S: Final = 2.0
+
+_Request = (
+    pb.WritePointersRequest | pb.ScanNamesRequest | pb.ReadDomainRequest | pb.DescribeNamesRequest
+)
 
 
 def build_pointer(name: str) -> command_pb2.NamePointer:
@@ -96,6 +103,28 @@ class NamePointerService(name_pointer_service_pb2_grpc.NamePointerServiceService
         except errors.MailraftError as error:
             await errors.abort(context, error)
 
+    async def DescribeNames(
+        self, request: pb.DescribeNamesRequest, context: Context
+    ) -> pb.DescribeNamesResponse:
+        try:
+            return await self.describe(request)
+        except errors.MailraftError as error:
+            await errors.abort(context, error)
+
+    async def describe(self, request: pb.DescribeNamesRequest) -> pb.DescribeNamesResponse:
+        """Return the current status of some names."""
+        replica, call = self._begin(request)
+        if len(request.names) > PAGE_NAMES:
+            raise validate.bad_field_error("names", f"must have at most {PAGE_NAMES} entries")
+        for name in request.names:
+            validate.check_account_id(name)
+        point = await replica.read(common_pb2.CONSISTENCY_LINEARIZABLE, deadline_s=call.deadline_s)
+        slots = ownership.read_slots(point.view)
+        if any(compute_slot(name) not in slots for name in request.names):
+            raise stale_routes.make_error(self._node.cluster, replica.group, "was split")
+        statuses = [_read_status(point.view, name) for name in request.names]
+        return pb.DescribeNamesResponse(statuses=statuses)
+
     async def read_domain(self, request: pb.ReadDomainRequest) -> pb.ReadDomainResponse:
         """Return the current record of a domain."""
         _, call = self._begin(request)
@@ -151,9 +180,7 @@ class NamePointerService(name_pointer_service_pb2_grpc.NamePointerServiceService
                 break
         return response
 
-    def _begin(
-        self, request: pb.WritePointersRequest | pb.ScanNamesRequest | pb.ReadDomainRequest
-    ) -> tuple[Replica, HandlerCall]:
+    def _begin(self, request: _Request) -> tuple[Replica, HandlerCall]:
         if request.cluster_id != self._node.cluster.cluster_id:
             raise validate.bad_field_error("cluster_id", "must be that of this node's cluster")
         call = HandlerCall(self._node, self._node.now_s() + ATTEMPT_TIMEOUT_S)
@@ -166,19 +193,50 @@ def _is_applied(view: View, update: command_pb2.UpdateNamePointers) -> bool:
         rounds.started_round >= update.started_round
         and rounds.completed_round >= update.completed_round
         and update.end_slot <= ownership.read_slots(view).stop
-        and all(view.get(name_pointers.get_key(each)) is not None for each in update.pointers)
+        # A pointer that has a value is marked for removal, so it must be written again.
+        and all(view.get(name_pointers.get_key(each)) == b"" for each in update.pointers)
     )
+
+
+def is_rename_copy(account: record_pb2.AccountRecord) -> bool:
+    """Return whether an account is the copy of a rename that has not finished."""
+    return any(each.key == RENAME_COPY for each in account.attributes)
+
+
+def _read_status(view: View, name: str) -> pb.NameStatus:
+    prefix = account_key_prefix(name)
+    status = pb.NameStatus(is_alias=logins.has_alias(view, name))
+    [stored] = view.get_many([keys.account_record(prefix)])
+    if stored is not None:
+        account = record_pb2.AccountRecord.FromString(stored)
+        status.incarnation = encode_incarnation(account.restore_epoch, account.creation_index)
+        status.is_rename_copy = is_rename_copy(account)
+    targets = read_targets(view, name)
+    if len(targets) <= target_pointers.TARGETS_MAX:
+        status.targets.extend(targets)
+    if deleted := tombstones.read(view, prefix):
+        status.deleted_incarnation = encode_incarnation(
+            deleted.restore_epoch, deleted.creation_index
+        )
+    return status
 
 
 def _scan_names(view: View, after: bytes, slots: range) -> Iterator[tuple[str, bytes]]:
     """Yield the names that follow a key, each with its key.
 
     Deleted accounts are included, because the resolution of aliases reads their deletion times.
+    Those with archived tombstones are included while their names are known.
     """
     if after < keys.SHARD_ROWS:
         yield from queries.scan_account_names(
             view, after[keys.ACCOUNT_HEADER_BYTES :].decode(), slots
         )
+        after = b""
+    first, end = keys.RECENT_DELETIONS
+    if after < end:
+        for key, _ in view.scan(max(first, after + b"\0"), end):
+            _, prefix = keys.parse_recent_deletion(key)
+            yield keys.parse_account(prefix).decode(), key
         after = b""
     for key, name, _ in logins.scan_aliases(view, after, slots=slots):
         yield name, key

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import Any, Final, TypeVar
 
 import grpc
@@ -28,6 +28,7 @@ _METHODS: Final[Mapping[str, tuple[Callable[[Any], object], str]]] = {
     "WritePointers": (NamePointerServiceStub, "store name pointers"),
     "ScanNames": (NamePointerServiceStub, "store name pointers"),
     "ReadDomain": (NamePointerServiceStub, "read domains"),
+    "DescribeNames": (NamePointerServiceStub, "describe names"),
     "WriteSharePointer": (SharePointerServiceStub, "store share pointers"),
 }
 
@@ -71,6 +72,15 @@ class PointerClient:
         request = pb.ReadDomainRequest(cluster_id=cluster.cluster_id, shard=shard, domain=domain)
         response = await self.call("ReadDomain", self._local.read_domain, request, deadline_s)
         return response.content
+
+    async def describe(
+        self, shard: GroupId, names: Sequence[str], deadline_s: float
+    ) -> Sequence[pb.NameStatus]:
+        """Return the current status of each of some names in a shard."""
+        cluster_id = self._node.cluster.cluster_id
+        request = pb.DescribeNamesRequest(cluster_id=cluster_id, shard=shard, names=names)
+        response = await self.call("DescribeNames", self._local.describe, request, deadline_s)
+        return response.statuses
 
     async def call(
         self, method: str, local: Callable[[Any], Awaitable[T]], request: Any, deadline_s: float

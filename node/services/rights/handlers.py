@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import asyncio
 from bisect import bisect_left
 from collections.abc import Iterator
+from contextlib import suppress
+from functools import partial
 
 from mailraft.internal.v1 import command_pb2
 from mailraft.node.common.interfaces import View
@@ -13,6 +16,7 @@ from mailraft.node.mailstore.rights import grants
 from mailraft.node.mailstore.rights.delegate import WHOLE_ACCOUNT, get_granted
 from mailraft.node.services import read_levels, validate
 from mailraft.node.services.base import HandlerCall
+from mailraft.node.services.leftovers.sweeper import find_sweeper
 from mailraft.node.services.rights import grantees
 from mailraft.node.services.rights.pointers import find_pointer_writer
 from mailraft.node.services.writing import mutations
@@ -61,9 +65,7 @@ async def _commit_with_pointers(
             parsed.is_unlisted = True
     replica = call.node.replica_for_account(request.account_id)
     try:
-        result = await mutations.commit_action(
-            request, call, "set_rights", action, request_fingerprint=fingerprint
-        )
+        result = await _commit_within_limits(request, action, fingerprint, call)
         if granted and (writer := find_pointer_writer(call.node)):
             await writer.write(replica, request.account_id, granted, call.deadline_s)
     except _REJECTIONS:
@@ -73,6 +75,35 @@ async def _commit_with_pointers(
             writer.postpone(replica, request.account_id)
         raise
     return result
+
+
+async def _commit_within_limits(
+    request: pb.SetRightsRequest,
+    action: command_pb2.SetRights,
+    fingerprint: bytes,
+    call: HandlerCall,
+) -> mutations.WriteResult:
+    """Commit changes of rights. At a limit, the grants of deleted users and groups make room."""
+    commit = partial(
+        mutations.commit_action,
+        request,
+        call,
+        "set_rights",
+        action,
+        request_fingerprint=fingerprint,
+    )
+    try:
+        return await commit()
+    except errors.LimitReachedError:
+        sweeper = find_sweeper(call.node)
+        if sweeper is None:
+            raise
+    replica = call.node.replica_for_account(request.account_id)
+    # The caller must learn of the limit in time, even if the shards of the grantees are slow.
+    with suppress(TimeoutError):
+        async with asyncio.timeout((call.deadline_s - call.node.now_s()) / 2):
+            await sweeper.remove_grants(replica, request.account_id)
+    return await commit()
 
 
 async def ListRights(request: pb.ListRightsRequest, call: HandlerCall) -> pb.ListRightsResponse:

@@ -14,6 +14,7 @@ from mailraft.internal.v1.record_pb2 import (
 from mailraft.node.common.interfaces import View
 from mailraft.node.engine import keys
 from mailraft.node.mailstore import feed_records
+from mailraft.node.mailstore.accounts import tombstones
 from mailraft.node.mailstore.accounts.account_change import account_key_prefix
 from mailraft.node.services import validate
 from mailraft.node.services.watching.feed_events import convert_record, convert_submission_record
@@ -157,7 +158,7 @@ def _has_successor(view: View, record: FeedRecord) -> bool:
     if stored := view.get(keys.account_record(prefix)):
         latest = AccountRecord.FromString(stored)
     else:
-        latest = AccountTombstone.FromString(view.get(keys.tombstone(prefix)) or b"")
+        latest = tombstones.read(view, prefix) or AccountTombstone()
     incarnation = (record.restore_epoch, record.creation_index)
     if (latest.restore_epoch, latest.creation_index) == incarnation:
         return False

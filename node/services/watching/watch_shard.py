@@ -23,6 +23,7 @@ from mailraft.internal.v1 import record_pb2
 from mailraft.node.common.interfaces import Delete, Effect, Put, View
 from mailraft.node.consensus import forcing
 from mailraft.node.engine import keys
+from mailraft.node.mailstore.accounts import tombstones
 from mailraft.node.mailstore.clock import jumps
 from mailraft.node.mailstore.queries import changes_shard, queries
 from mailraft.node.replica.shard import Replica
@@ -131,7 +132,7 @@ class WatchShardHandler:
             # Later changes belong to the next round, and their times are at least this value.
             until_ms = jumps.read_clock_ms(view)
             rewinds = changes_shard.count_rewinds(view)
-            async for name in _iterate_accounts(replica, changed_accounts, slots):
+            async for name in _iterate_accounts(replica, changed_accounts, slots, since):
                 # A long scan that finds no changes must not look like a frozen node.
                 if call.node.now_s() - last_sent_s >= HEARTBEAT_S:
                     await staleness.require_current(replica, call.node)
@@ -277,7 +278,7 @@ def _get_order(feed_change: changes_shard.ShardFeedChange) -> tokens.StateToken:
 
 
 async def _iterate_accounts(
-    replica: Replica, changed_accounts: _ChangedAccounts, slots: range
+    replica: Replica, changed_accounts: _ChangedAccounts, slots: range, since: _ShardCursor
 ) -> AsyncGenerator[str, None]:
     names, after = changed_accounts.take(), ""
     if names is not None:
@@ -295,8 +296,16 @@ async def _iterate_accounts(
         for name in page:
             yield name
         if not page:
-            return
+            break
         after = page[-1]
+        await asyncio.sleep(0)
+    # These come last, because a tombstone can be archived during the scan of the accounts.
+    start = keys.recent_deletion(since.translate_time_ms(replica.view))
+    while start:
+        prefixes, start = tombstones.read_recent(replica.view, start, SCAN_CHUNK_ACCOUNTS)
+        for prefix in prefixes:
+            if keys.parse_slot(prefix) in slots:
+                yield keys.parse_account(prefix).decode()
         await asyncio.sleep(0)
 
 

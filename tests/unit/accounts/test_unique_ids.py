@@ -14,7 +14,9 @@ from mailraft.cluster.backup.restoring.restore import restore_account, restore_c
 from mailraft.internal.v1 import command_pb2, record_pb2
 from mailraft.node.engine import keys
 from mailraft.node.mailstore import renumber
+from mailraft.node.mailstore.accounts import tombstones
 from mailraft.node.mailstore.accounts.account_change import account_key_prefix
+from mailraft.node.mailstore.transaction import Transaction
 from mailraft.node.server import NodeServer
 from mailraft.node.services.accounts import first_ids
 from mailraft.v1.account_pb2 import IdCounters
@@ -106,8 +108,13 @@ async def test_a_rebuilt_cluster_has_new_ids(tmp_path, level):
     assert ({"M1", "T1", "F2"} <= found[0]) == (level < feature_levels.UNIQUE_IDS)
 
 
-async def test_a_forced_recovery_raises_the_counters_of_accounts_and_tombstones(site):
+@pytest.mark.parametrize("is_archived", [False, True])
+async def test_a_forced_recovery_raises_the_counters_of_accounts_and_tombstones(
+    site, monkeypatch, is_archived
+):
     """They are far above the floor, to which the counters of older accounts are raised."""
+    if not is_archived:
+        monkeypatch.setattr(feature_levels, "LEFTOVERS", feature_levels.LEVEL + 1)
     before = {}
     for name in (ANN, AMY):
         await site.client.create_account(name)
@@ -117,10 +124,11 @@ async def test_a_forced_recovery_raises_the_counters_of_accounts_and_tombstones(
     effects = renumber.compute_effects(site.node.replica_for_account(ANN).view, floor)
     rows = {each.key: each.value for each in effects}
     account = rows[keys.account_record(account_key_prefix(ANN))]
-    tombstone = rows[keys.tombstone(account_key_prefix(AMY))]
+    recovered = Transaction(site.node.replica_for_account(ANN).view)
+    recovered.put_all(rows)
     for name, record in (
         (ANN, record_pb2.AccountRecord.FromString(account)),
-        (AMY, record_pb2.AccountTombstone.FromString(tombstone)),
+        (AMY, tombstones.read(recovered, account_key_prefix(AMY))),
     ):
         assert record.next_message == before[name].next_message + floor
         assert record.next_mailbox == before[name].next_mailbox + renumber.MAILBOXES_LOST_MAX

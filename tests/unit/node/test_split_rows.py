@@ -4,7 +4,10 @@ from contextlib import closing
 
 import pytest
 
+from mailraft.internal.v1.command_pb2 import Command
 from mailraft.node.engine import forks, keys
+from mailraft.node.mailstore.accounts import tombstones
+from mailraft.node.mailstore.accounts.account_change import account_key_prefix
 from mailraft.wire.slots import SLOTS, compute_slot
 from splitting import MIDDLE, choose_names
 from splitting_shards import SplittingShards
@@ -72,3 +75,18 @@ def test_a_fork_equals_its_parent_row_by_row(shards, monkeypatch, steps_before):
     fork = store.forks.by_parent[1]
     parent_rows = read_generation(store, 1, store.generation(1))
     assert read_generation(store, fork.child, fork.generation) == parent_rows
+
+
+def test_an_archived_tombstone_stays_only_on_its_side(shards):
+    """The next account with its name must find it there."""
+    names = [*choose_names(1, [0]), *choose_names(1, [SLOTS - 1])]
+    for name in names:
+        shards.write(name)
+        action = {"account_id": name, "archive_tombstone": True}
+        shards.execute(1, Command(delete_account=action))
+    list(shards.split(MIDDLE))
+    for name in names:
+        prefix = account_key_prefix(name)
+        groups = [each.id for each in shards.map.shards]
+        holders = [each for each in groups if tombstones.read(shards.engine.view(each), prefix)]
+        assert holders == [shards.find_range(compute_slot(name)).shard]

@@ -20,6 +20,7 @@ COMMANDS_THAT_KEEP_MAIL = {
     *("copy_messages", "undelete_messages", "collect_bodies", "begin_upload", "upload_part"),
     *("drop_upload", "set_password", "set_alias", "derive_again", "write_documents", "split"),
     *("record_login", "cold", "reset_request_count", "update_name_pointers", "set_rights"),
+    "remove_leftovers",
     *("adjust_clock", "start_feed", "bootstrap", "admit_node", "set_node_state", "record_shard"),
     *("begin_job", "advance_job", "describe_node", "enable_level", "record_forced"),
     *("record_split", "set_node_weight", "register_node", "revoke_certificates"),

@@ -174,6 +174,7 @@ class Command(_message.Message):
     ADJUST_CLOCK_FIELD_NUMBER: _builtins.int
     START_FEED_FIELD_NUMBER: _builtins.int
     EXPIRE_MESSAGES_FIELD_NUMBER: _builtins.int
+    REMOVE_LEFTOVERS_FIELD_NUMBER: _builtins.int
     body_base: _builtins.int
     """The ordinal of the command's first body within the entry (`body_count` is the number of its
     bodies). Both are set when the entry is built, so that applying a command never requires the
@@ -293,6 +294,8 @@ class Command(_message.Message):
     def start_feed(self) -> _feed_pb2.StartFeed: ...
     @_builtins.property
     def expire_messages(self) -> Global___ExpireMessages: ...
+    @_builtins.property
+    def remove_leftovers(self) -> Global___RemoveLeftovers: ...
     def __init__(
         self,
         *,
@@ -344,12 +347,13 @@ class Command(_message.Message):
         adjust_clock: _clock_pb2.AdjustClock | None = ...,
         start_feed: _feed_pb2.StartFeed | None = ...,
         expire_messages: Global___ExpireMessages | None = ...,
+        remove_leftovers: Global___RemoveLeftovers | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "adjust_clock", b"adjust_clock", "append", b"append", "begin_upload", b"begin_upload", "cold", b"cold", "collect_bodies", b"collect_bodies", "copy_messages", b"copy_messages", "create_account", b"create_account", "create_mailbox", b"create_mailbox", "delete_account", b"delete_account", "delete_mailbox", b"delete_mailbox", "deliver", b"deliver", "derive_again", b"derive_again", "do_chore", b"do_chore", "drop_upload", b"drop_upload", "expire_messages", b"expire_messages", "expunge_messages", b"expunge_messages", "incarnation", b"incarnation", "modify_keywords", b"modify_keywords", "move_messages", b"move_messages", "purge_expunged", b"purge_expunged", "read_barrier", b"read_barrier", "record_login", b"record_login", "reset_request_count", b"reset_request_count", "set_alias", b"set_alias", "set_password", b"set_password", "set_rights", b"set_rights", "split", b"split", "start_feed", b"start_feed", "undelete_messages", b"undelete_messages", "update_account", b"update_account", "update_mailbox", b"update_mailbox", "update_memberships", b"update_memberships", "update_name_pointers", b"update_name_pointers", "upload_part", b"upload_part", "write_documents", b"write_documents"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "adjust_clock", b"adjust_clock", "append", b"append", "begin_upload", b"begin_upload", "cold", b"cold", "collect_bodies", b"collect_bodies", "copy_messages", b"copy_messages", "create_account", b"create_account", "create_mailbox", b"create_mailbox", "delete_account", b"delete_account", "delete_mailbox", b"delete_mailbox", "deliver", b"deliver", "derive_again", b"derive_again", "do_chore", b"do_chore", "drop_upload", b"drop_upload", "expire_messages", b"expire_messages", "expunge_messages", b"expunge_messages", "incarnation", b"incarnation", "modify_keywords", b"modify_keywords", "move_messages", b"move_messages", "purge_expunged", b"purge_expunged", "read_barrier", b"read_barrier", "record_login", b"record_login", "remove_leftovers", b"remove_leftovers", "reset_request_count", b"reset_request_count", "set_alias", b"set_alias", "set_password", b"set_password", "set_rights", b"set_rights", "split", b"split", "start_feed", b"start_feed", "undelete_messages", b"undelete_messages", "update_account", b"update_account", "update_mailbox", b"update_mailbox", "update_memberships", b"update_memberships", "update_name_pointers", b"update_name_pointers", "upload_part", b"upload_part", "write_documents", b"write_documents"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "adjust_clock", b"adjust_clock", "append", b"append", "attributes_level", b"attributes_level", "begin_upload", b"begin_upload", "body_base", b"body_base", "body_count", b"body_count", "close_disabled_team", b"close_disabled_team", "cold", b"cold", "collect_bodies", b"collect_bodies", "collections_level", b"collections_level", "copy_messages", b"copy_messages", "create_account", b"create_account", "create_mailbox", b"create_mailbox", "delete_account", b"delete_account", "delete_mailbox", b"delete_mailbox", "deliver", b"deliver", "derive_again", b"derive_again", "do_chore", b"do_chore", "drop_upload", b"drop_upload", "expire_messages", b"expire_messages", "expunge_messages", b"expunge_messages", "fingerprint", b"fingerprint", "grantee_ids", b"grantee_ids", "incarnation", b"incarnation", "merge_threads", b"merge_threads", "modify_keywords", b"modify_keywords", "move_messages", b"move_messages", "purge_expunged", b"purge_expunged", "read_barrier", b"read_barrier", "record_login", b"record_login", "record_marks", b"record_marks", "request_id", b"request_id", "reset_request_count", b"reset_request_count", "set_alias", b"set_alias", "set_password", b"set_password", "set_rights", b"set_rights", "split", b"split", "start_feed", b"start_feed", "step_messages", b"step_messages", "time_ms", b"time_ms", "undelete_messages", b"undelete_messages", "undelete_window_ms", b"undelete_window_ms", "update_account", b"update_account", "update_mailbox", b"update_mailbox", "update_memberships", b"update_memberships", "update_name_pointers", b"update_name_pointers", "upload_part", b"upload_part", "write_documents", b"write_documents"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "adjust_clock", b"adjust_clock", "append", b"append", "attributes_level", b"attributes_level", "begin_upload", b"begin_upload", "body_base", b"body_base", "body_count", b"body_count", "close_disabled_team", b"close_disabled_team", "cold", b"cold", "collect_bodies", b"collect_bodies", "collections_level", b"collections_level", "copy_messages", b"copy_messages", "create_account", b"create_account", "create_mailbox", b"create_mailbox", "delete_account", b"delete_account", "delete_mailbox", b"delete_mailbox", "deliver", b"deliver", "derive_again", b"derive_again", "do_chore", b"do_chore", "drop_upload", b"drop_upload", "expire_messages", b"expire_messages", "expunge_messages", b"expunge_messages", "fingerprint", b"fingerprint", "grantee_ids", b"grantee_ids", "incarnation", b"incarnation", "merge_threads", b"merge_threads", "modify_keywords", b"modify_keywords", "move_messages", b"move_messages", "purge_expunged", b"purge_expunged", "read_barrier", b"read_barrier", "record_login", b"record_login", "record_marks", b"record_marks", "remove_leftovers", b"remove_leftovers", "request_id", b"request_id", "reset_request_count", b"reset_request_count", "set_alias", b"set_alias", "set_password", b"set_password", "set_rights", b"set_rights", "split", b"split", "start_feed", b"start_feed", "step_messages", b"step_messages", "time_ms", b"time_ms", "undelete_messages", b"undelete_messages", "undelete_window_ms", b"undelete_window_ms", "update_account", b"update_account", "update_mailbox", b"update_mailbox", "update_memberships", b"update_memberships", "update_name_pointers", b"update_name_pointers", "upload_part", b"upload_part", "write_documents", b"write_documents"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_action: _TypeAlias = _typing.Literal["create_account", "update_account", "create_mailbox", "deliver", "append", "read_barrier", "modify_keywords", "update_memberships", "move_messages", "copy_messages", "expunge_messages", "undelete_messages", "update_mailbox", "delete_mailbox", "delete_account", "do_chore", "collect_bodies", "purge_expunged", "begin_upload", "upload_part", "drop_upload", "set_password", "set_alias", "derive_again", "write_documents", "record_login", "split", "cold", "reset_request_count", "update_name_pointers", "set_rights", "adjust_clock", "start_feed", "expire_messages"]  # noqa: Y015
+    _WhichOneofReturnType_action: _TypeAlias = _typing.Literal["create_account", "update_account", "create_mailbox", "deliver", "append", "read_barrier", "modify_keywords", "update_memberships", "move_messages", "copy_messages", "expunge_messages", "undelete_messages", "update_mailbox", "delete_mailbox", "delete_account", "do_chore", "collect_bodies", "purge_expunged", "begin_upload", "upload_part", "drop_upload", "set_password", "set_alias", "derive_again", "write_documents", "record_login", "split", "cold", "reset_request_count", "update_name_pointers", "set_rights", "adjust_clock", "start_feed", "expire_messages", "remove_leftovers"]  # noqa: Y015
     _WhichOneofArgType_action: _TypeAlias = _typing.Literal["action", b"action"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_action) -> _WhichOneofReturnType_action | None: ...
 
@@ -767,6 +771,7 @@ class DeleteAccount(_message.Message):
     ALIAS_TARGET_FIELD_NUMBER: _builtins.int
     POINTER_ROUND_FIELD_NUMBER: _builtins.int
     RECORD_NEXT_MAILBOX_FIELD_NUMBER: _builtins.int
+    ARCHIVE_TOMBSTONE_FIELD_NUMBER: _builtins.int
     account_id: _builtins.str
     force: _builtins.bool
     alias_target: _builtins.str
@@ -775,6 +780,8 @@ class DeleteAccount(_message.Message):
     """The round in which the proposer has stored the pointers for that target."""
     record_next_mailbox: _builtins.bool
     """If true, the command sets AccountTombstone.next_mailbox."""
+    archive_tombstone: _builtins.bool
+    """If true, the tombstone is archived at once, unless the account takes several steps to remove."""
     @_builtins.property
     def if_object(self) -> Global___AccountState: ...
     @_builtins.property
@@ -789,10 +796,11 @@ class DeleteAccount(_message.Message):
         alias_target: _builtins.str = ...,
         pointer_round: _builtins.int = ...,
         record_next_mailbox: _builtins.bool = ...,
+        archive_tombstone: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["if_in_state", b"if_in_state", "if_object", b"if_object"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["account_id", b"account_id", "alias_target", b"alias_target", "force", b"force", "if_in_state", b"if_in_state", "if_object", b"if_object", "pointer_round", b"pointer_round", "record_next_mailbox", b"record_next_mailbox"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["account_id", b"account_id", "alias_target", b"alias_target", "archive_tombstone", b"archive_tombstone", "force", b"force", "if_in_state", b"if_in_state", "if_object", b"if_object", "pointer_round", b"pointer_round", "record_next_mailbox", b"record_next_mailbox"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -966,6 +974,95 @@ class NamePointer(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___NamePointer: _TypeAlias = NamePointer  # noqa: Y015
+
+@_typing.final
+class RemoveLeftovers(_message.Message):
+    """Removes the rows that deleted accounts and aliases have left in a shard."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ARCHIVED_ACCOUNTS_FIELD_NUMBER: _builtins.int
+    EXPIRE_DELETIONS_FIELD_NUMBER: _builtins.int
+    POINTERS_FIELD_NUMBER: _builtins.int
+    expire_deletions: _builtins.bool
+    """If true, the recent deletions that have expired are removed."""
+    @_builtins.property
+    def archived_accounts(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The deleted accounts whose tombstones are archived."""
+
+    @_builtins.property
+    def pointers(self) -> _containers.RepeatedCompositeFieldContainer[Global___PointerChange]: ...
+    def __init__(
+        self,
+        *,
+        archived_accounts: _abc.Iterable[_builtins.str] | None = ...,
+        expire_deletions: _builtins.bool = ...,
+        pointers: _abc.Iterable[Global___PointerChange] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["archived_accounts", b"archived_accounts", "expire_deletions", b"expire_deletions", "pointers", b"pointers"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RemoveLeftovers: _TypeAlias = RemoveLeftovers  # noqa: Y015
+
+@_typing.final
+class PointerChange(_message.Message):
+    """The change of one name pointer. It is skipped unless the pointer still has the expected mark."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    class _Action:
+        ValueType = _typing.NewType("ValueType", _builtins.int)
+        V: _TypeAlias = ValueType  # noqa: Y015
+
+    class _ActionEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[PointerChange._Action.ValueType], _builtins.type):
+        DESCRIPTOR: _descriptor.EnumDescriptor
+        ACTION_UNSPECIFIED: PointerChange._Action.ValueType  # 0
+        ACTION_MARK: PointerChange._Action.ValueType  # 1
+        """Records the time at which the pointer was found to lead nowhere."""
+        ACTION_UNMARK: PointerChange._Action.ValueType  # 2
+        ACTION_REMOVE: PointerChange._Action.ValueType  # 3
+        ACTION_ARCHIVE: PointerChange._Action.ValueType  # 4
+        """Removes the pointer, but keeps the spelling of a deleted account in the archive."""
+
+    class Action(_Action, metaclass=_ActionEnumTypeWrapper): ...
+    ACTION_UNSPECIFIED: PointerChange.Action.ValueType  # 0
+    ACTION_MARK: PointerChange.Action.ValueType  # 1
+    """Records the time at which the pointer was found to lead nowhere."""
+    ACTION_UNMARK: PointerChange.Action.ValueType  # 2
+    ACTION_REMOVE: PointerChange.Action.ValueType  # 3
+    ACTION_ARCHIVE: PointerChange.Action.ValueType  # 4
+    """Removes the pointer, but keeps the spelling of a deleted account in the archive."""
+
+    SLOT_FIELD_NUMBER: _builtins.int
+    FOLDED_NAME_FIELD_NUMBER: _builtins.int
+    NAME_FIELD_NUMBER: _builtins.int
+    EXPECTED_MARK_MS_FIELD_NUMBER: _builtins.int
+    ACTION_FIELD_NUMBER: _builtins.int
+    slot: _builtins.int
+    folded_name: _builtins.str
+    name: _builtins.str
+    expected_mark_ms: _builtins.int
+    """0 if the pointer has no mark."""
+    action: Global___PointerChange.Action.ValueType
+    def __init__(
+        self,
+        *,
+        slot: _builtins.int = ...,
+        folded_name: _builtins.str = ...,
+        name: _builtins.str = ...,
+        expected_mark_ms: _builtins.int = ...,
+        action: Global___PointerChange.Action.ValueType = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "expected_mark_ms", b"expected_mark_ms", "folded_name", b"folded_name", "name", b"name", "slot", b"slot"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___PointerChange: _TypeAlias = PointerChange  # noqa: Y015
 
 @_typing.final
 class SetRights(_message.Message):

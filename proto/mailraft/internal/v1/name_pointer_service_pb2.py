@@ -26,7 +26,7 @@ from mailraft.internal.v1 import command_pb2 as mailraft_dot_internal_dot_v1_dot
 from mailraft.v1 import options_pb2 as mailraft_dot_v1_dot_options__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n/mailraft/internal/v1/name_pointer_service.proto\x12\x14mailraft.internal.v1\x1a\"mailraft/internal/v1/command.proto\x1a\x19mailraft/v1/options.proto\"s\n\x14WritePointersRequest\x12\x12\n\ncluster_id\x18\x01 \x01(\t\x12\r\n\x05shard\x18\x02 \x01(\r\x12\x38\n\x06update\x18\x03 \x01(\x0b\x32(.mailraft.internal.v1.UpdateNamePointers\"\x17\n\x15WritePointersResponse\"e\n\x10ScanNamesRequest\x12\x12\n\ncluster_id\x18\x01 \x01(\t\x12\r\n\x05shard\x18\x02 \x01(\r\x12\r\n\x05round\x18\x03 \x01(\r\x12\r\n\x05\x61\x66ter\x18\x04 \x01(\x0c\x12\x10\n\x08\x65nd_slot\x18\x05 \x01(\r\"\\\n\x11ScanNamesResponse\x12\x33\n\x08pointers\x18\x01 \x03(\x0b\x32!.mailraft.internal.v1.NamePointer\x12\x12\n\nnext_after\x18\x02 \x01(\x0c\"F\n\x11ReadDomainRequest\x12\x12\n\ncluster_id\x18\x01 \x01(\t\x12\r\n\x05shard\x18\x02 \x01(\r\x12\x0e\n\x06\x64omain\x18\x03 \x01(\t\"%\n\x12ReadDomainResponse\x12\x0f\n\x07\x63ontent\x18\x01 \x01(\x0c\x32\xe1\x02\n\x12NamePointerService\x12t\n\rWritePointers\x12*.mailraft.internal.v1.WritePointersRequest\x1a+.mailraft.internal.v1.WritePointersResponse\"\n\xaa\xaa\xd2\x1b\x05\x08\x0b\x12\x01\x01\x12h\n\tScanNames\x12&.mailraft.internal.v1.ScanNamesRequest\x1a\'.mailraft.internal.v1.ScanNamesResponse\"\n\xaa\xaa\xd2\x1b\x05\x08\x0b\x12\x01\x01\x12k\n\nReadDomain\x12\'.mailraft.internal.v1.ReadDomainRequest\x1a(.mailraft.internal.v1.ReadDomainResponse\"\n\xaa\xaa\xd2\x1b\x05\x08\x0b\x12\x01\x01\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n/mailraft/internal/v1/name_pointer_service.proto\x12\x14mailraft.internal.v1\x1a\"mailraft/internal/v1/command.proto\x1a\x19mailraft/v1/options.proto\"s\n\x14WritePointersRequest\x12\x12\n\ncluster_id\x18\x01 \x01(\t\x12\r\n\x05shard\x18\x02 \x01(\r\x12\x38\n\x06update\x18\x03 \x01(\x0b\x32(.mailraft.internal.v1.UpdateNamePointers\"\x17\n\x15WritePointersResponse\"e\n\x10ScanNamesRequest\x12\x12\n\ncluster_id\x18\x01 \x01(\t\x12\r\n\x05shard\x18\x02 \x01(\r\x12\r\n\x05round\x18\x03 \x01(\r\x12\r\n\x05\x61\x66ter\x18\x04 \x01(\x0c\x12\x10\n\x08\x65nd_slot\x18\x05 \x01(\r\"\\\n\x11ScanNamesResponse\x12\x33\n\x08pointers\x18\x01 \x03(\x0b\x32!.mailraft.internal.v1.NamePointer\x12\x12\n\nnext_after\x18\x02 \x01(\x0c\"F\n\x11ReadDomainRequest\x12\x12\n\ncluster_id\x18\x01 \x01(\t\x12\r\n\x05shard\x18\x02 \x01(\r\x12\x0e\n\x06\x64omain\x18\x03 \x01(\t\"%\n\x12ReadDomainResponse\x12\x0f\n\x07\x63ontent\x18\x01 \x01(\x0c\"H\n\x14\x44\x65scribeNamesRequest\x12\x12\n\ncluster_id\x18\x01 \x01(\t\x12\r\n\x05shard\x18\x02 \x01(\r\x12\r\n\x05names\x18\x03 \x03(\t\"K\n\x15\x44\x65scribeNamesResponse\x12\x32\n\x08statuses\x18\x01 \x03(\x0b\x32 .mailraft.internal.v1.NameStatus\"y\n\nNameStatus\x12\x13\n\x0bincarnation\x18\x01 \x01(\t\x12\x16\n\x0eis_rename_copy\x18\x02 \x01(\x08\x12\x10\n\x08is_alias\x18\x03 \x01(\x08\x12\x0f\n\x07targets\x18\x04 \x03(\t\x12\x1b\n\x13\x64\x65leted_incarnation\x18\x05 \x01(\t2\xd7\x03\n\x12NamePointerService\x12t\n\rWritePointers\x12*.mailraft.internal.v1.WritePointersRequest\x1a+.mailraft.internal.v1.WritePointersResponse\"\n\xaa\xaa\xd2\x1b\x05\x08\x0b\x12\x01\x01\x12h\n\tScanNames\x12&.mailraft.internal.v1.ScanNamesRequest\x1a\'.mailraft.internal.v1.ScanNamesResponse\"\n\xaa\xaa\xd2\x1b\x05\x08\x0b\x12\x01\x01\x12k\n\nReadDomain\x12\'.mailraft.internal.v1.ReadDomainRequest\x1a(.mailraft.internal.v1.ReadDomainResponse\"\n\xaa\xaa\xd2\x1b\x05\x08\x0b\x12\x01\x01\x12t\n\rDescribeNames\x12*.mailraft.internal.v1.DescribeNamesRequest\x1a+.mailraft.internal.v1.DescribeNamesResponse\"\n\xaa\xaa\xd2\x1b\x05\x08\x0b\x12\x01\x01\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -39,6 +39,8 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_NAMEPOINTERSERVICE'].methods_by_name['ScanNames']._serialized_options = b'\252\252\322\033\005\010\013\022\001\001'
   _globals['_NAMEPOINTERSERVICE'].methods_by_name['ReadDomain']._loaded_options = None
   _globals['_NAMEPOINTERSERVICE'].methods_by_name['ReadDomain']._serialized_options = b'\252\252\322\033\005\010\013\022\001\001'
+  _globals['_NAMEPOINTERSERVICE'].methods_by_name['DescribeNames']._loaded_options = None
+  _globals['_NAMEPOINTERSERVICE'].methods_by_name['DescribeNames']._serialized_options = b'\252\252\322\033\005\010\013\022\001\001'
   _globals['_WRITEPOINTERSREQUEST']._serialized_start=136
   _globals['_WRITEPOINTERSREQUEST']._serialized_end=251
   _globals['_WRITEPOINTERSRESPONSE']._serialized_start=253
@@ -51,6 +53,12 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_READDOMAINREQUEST']._serialized_end=545
   _globals['_READDOMAINRESPONSE']._serialized_start=547
   _globals['_READDOMAINRESPONSE']._serialized_end=584
-  _globals['_NAMEPOINTERSERVICE']._serialized_start=587
-  _globals['_NAMEPOINTERSERVICE']._serialized_end=940
+  _globals['_DESCRIBENAMESREQUEST']._serialized_start=586
+  _globals['_DESCRIBENAMESREQUEST']._serialized_end=658
+  _globals['_DESCRIBENAMESRESPONSE']._serialized_start=660
+  _globals['_DESCRIBENAMESRESPONSE']._serialized_end=735
+  _globals['_NAMESTATUS']._serialized_start=737
+  _globals['_NAMESTATUS']._serialized_end=858
+  _globals['_NAMEPOINTERSERVICE']._serialized_start=861
+  _globals['_NAMEPOINTERSERVICE']._serialized_end=1332
 # @@protoc_insertion_point(module_scope)

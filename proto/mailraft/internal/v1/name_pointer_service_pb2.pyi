@@ -163,3 +163,92 @@ class ReadDomainResponse(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___ReadDomainResponse: _TypeAlias = ReadDomainResponse  # noqa: Y015
+
+@_typing.final
+class DescribeNamesRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    CLUSTER_ID_FIELD_NUMBER: _builtins.int
+    SHARD_FIELD_NUMBER: _builtins.int
+    NAMES_FIELD_NUMBER: _builtins.int
+    cluster_id: _builtins.str
+    shard: _builtins.int
+    @_builtins.property
+    def names(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The call fails with STALE_ROUTE unless the shard owns all of them."""
+
+    def __init__(
+        self,
+        *,
+        cluster_id: _builtins.str = ...,
+        shard: _builtins.int = ...,
+        names: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "names", b"names", "shard", b"shard"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___DescribeNamesRequest: _TypeAlias = DescribeNamesRequest  # noqa: Y015
+
+@_typing.final
+class DescribeNamesResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    STATUSES_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def statuses(self) -> _containers.RepeatedCompositeFieldContainer[Global___NameStatus]:
+        """In the order of the request."""
+
+    def __init__(
+        self,
+        *,
+        statuses: _abc.Iterable[Global___NameStatus] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["statuses", b"statuses"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___DescribeNamesResponse: _TypeAlias = DescribeNamesResponse  # noqa: Y015
+
+@_typing.final
+class NameStatus(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    INCARNATION_FIELD_NUMBER: _builtins.int
+    IS_RENAME_COPY_FIELD_NUMBER: _builtins.int
+    IS_ALIAS_FIELD_NUMBER: _builtins.int
+    TARGETS_FIELD_NUMBER: _builtins.int
+    DELETED_INCARNATION_FIELD_NUMBER: _builtins.int
+    incarnation: _builtins.str
+    """The incarnation of the account with this name. Empty if there is none."""
+    is_rename_copy: _builtins.bool
+    """True if that account is the copy of a rename that has not finished."""
+    is_alias: _builtins.bool
+    deleted_incarnation: _builtins.str
+    """The incarnation of the last deleted account with this name. Empty if there was none."""
+    @_builtins.property
+    def targets(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The targets of the alias or the forwarding addresses of the account. Empty if they are too many
+        to have target pointers.
+        """
+
+    def __init__(
+        self,
+        *,
+        incarnation: _builtins.str = ...,
+        is_rename_copy: _builtins.bool = ...,
+        is_alias: _builtins.bool = ...,
+        targets: _abc.Iterable[_builtins.str] | None = ...,
+        deleted_incarnation: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["deleted_incarnation", b"deleted_incarnation", "incarnation", b"incarnation", "is_alias", b"is_alias", "is_rename_copy", b"is_rename_copy", "targets", b"targets"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___NameStatus: _TypeAlias = NameStatus  # noqa: Y015

@@ -51,6 +51,11 @@ class NamePointerServiceStub:
                 request_serializer=mailraft_dot_internal_dot_v1_dot_name__pointer__service__pb2.ReadDomainRequest.SerializeToString,
                 response_deserializer=mailraft_dot_internal_dot_v1_dot_name__pointer__service__pb2.ReadDomainResponse.FromString,
                 _registered_method=True)
+        self.DescribeNames = channel.unary_unary(
+                '/mailraft.internal.v1.NamePointerService/DescribeNames',
+                request_serializer=mailraft_dot_internal_dot_v1_dot_name__pointer__service__pb2.DescribeNamesRequest.SerializeToString,
+                response_deserializer=mailraft_dot_internal_dot_v1_dot_name__pointer__service__pb2.DescribeNamesResponse.FromString,
+                _registered_method=True)
 
 
 class NamePointerServiceServicer:
@@ -79,6 +84,13 @@ class NamePointerServiceServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def DescribeNames(self, request, context):
+        """Tells by a linearizable read what some names of a shard stand for.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_NamePointerServiceServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -96,6 +108,11 @@ def add_NamePointerServiceServicer_to_server(servicer, server):
                     servicer.ReadDomain,
                     request_deserializer=mailraft_dot_internal_dot_v1_dot_name__pointer__service__pb2.ReadDomainRequest.FromString,
                     response_serializer=mailraft_dot_internal_dot_v1_dot_name__pointer__service__pb2.ReadDomainResponse.SerializeToString,
+            ),
+            'DescribeNames': grpc.unary_unary_rpc_method_handler(
+                    servicer.DescribeNames,
+                    request_deserializer=mailraft_dot_internal_dot_v1_dot_name__pointer__service__pb2.DescribeNamesRequest.FromString,
+                    response_serializer=mailraft_dot_internal_dot_v1_dot_name__pointer__service__pb2.DescribeNamesResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -181,6 +198,33 @@ class NamePointerService:
             '/mailraft.internal.v1.NamePointerService/ReadDomain',
             mailraft_dot_internal_dot_v1_dot_name__pointer__service__pb2.ReadDomainRequest.SerializeToString,
             mailraft_dot_internal_dot_v1_dot_name__pointer__service__pb2.ReadDomainResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def DescribeNames(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/mailraft.internal.v1.NamePointerService/DescribeNames',
+            mailraft_dot_internal_dot_v1_dot_name__pointer__service__pb2.DescribeNamesRequest.SerializeToString,
+            mailraft_dot_internal_dot_v1_dot_name__pointer__service__pb2.DescribeNamesResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -41,6 +41,8 @@ class NamePointerServiceStub:
     """Returns the pointers that one page of a shard's accounts and aliases needs."""
     ReadDomain: _grpc.UnaryUnaryMultiCallable[_name_pointer_service_pb2.ReadDomainRequest, _name_pointer_service_pb2.ReadDomainResponse]
     """Returns the record of the domain of a new name. Needs feature level 6."""
+    DescribeNames: _grpc.UnaryUnaryMultiCallable[_name_pointer_service_pb2.DescribeNamesRequest, _name_pointer_service_pb2.DescribeNamesResponse]
+    """Tells by a linearizable read what some names of a shard stand for."""
 
 @_typing.type_check_only
 class NamePointerServiceAsyncStub(NamePointerServiceStub):
@@ -55,6 +57,8 @@ class NamePointerServiceAsyncStub(NamePointerServiceStub):
     """Returns the pointers that one page of a shard's accounts and aliases needs."""
     ReadDomain: _aio.UnaryUnaryMultiCallable[_name_pointer_service_pb2.ReadDomainRequest, _name_pointer_service_pb2.ReadDomainResponse]  # type: ignore[assignment]
     """Returns the record of the domain of a new name. Needs feature level 6."""
+    DescribeNames: _aio.UnaryUnaryMultiCallable[_name_pointer_service_pb2.DescribeNamesRequest, _name_pointer_service_pb2.DescribeNamesResponse]  # type: ignore[assignment]
+    """Tells by a linearizable read what some names of a shard stand for."""
 
 class NamePointerServiceServicer(metaclass=_abc_1.ABCMeta):
     """Lets a node maintain the name pointers of shards that another node leads. All calls are
@@ -84,5 +88,13 @@ class NamePointerServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_name_pointer_service_pb2.ReadDomainResponse, _abc.Awaitable[_name_pointer_service_pb2.ReadDomainResponse]]:
         """Returns the record of the domain of a new name. Needs feature level 6."""
+
+    @_abc_1.abstractmethod
+    def DescribeNames(
+        self,
+        request: _name_pointer_service_pb2.DescribeNamesRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_name_pointer_service_pb2.DescribeNamesResponse, _abc.Awaitable[_name_pointer_service_pb2.DescribeNamesResponse]]:
+        """Tells by a linearizable read what some names of a shard stand for."""
 
 def add_NamePointerServiceServicer_to_server(servicer: NamePointerServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -391,6 +391,7 @@ class AccountTombstone(_message.Message):
     DELETED_MS_FIELD_NUMBER: _builtins.int
     CLEARING_FIELD_NUMBER: _builtins.int
     NEXT_MAILBOX_FIELD_NUMBER: _builtins.int
+    APPLIED_FLOORS_FIELD_NUMBER: _builtins.int
     format: _builtins.int
     restore_epoch: _builtins.int
     creation_index: _builtins.int
@@ -402,6 +403,8 @@ class AccountTombstone(_message.Message):
     """True while the account's messages are still being removed. The ID cannot be reused until then."""
     next_mailbox: _builtins.int
     """0 if the account was deleted below feature level 10."""
+    applied_floors: _builtins.int
+    """In the archive, the number of TombstoneArchiveRecord.recovery_floors that the counters include."""
     def __init__(
         self,
         *,
@@ -414,14 +417,73 @@ class AccountTombstone(_message.Message):
         deleted_ms: _builtins.int = ...,
         clearing: _builtins.bool = ...,
         next_mailbox: _builtins.int = ...,
+        applied_floors: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["clearing", b"clearing", "creation_index", b"creation_index", "deleted_ms", b"deleted_ms", "format", b"format", "last_uid_validity", b"last_uid_validity", "modseq", b"modseq", "next_mailbox", b"next_mailbox", "next_message", b"next_message", "restore_epoch", b"restore_epoch"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["applied_floors", b"applied_floors", "clearing", b"clearing", "creation_index", b"creation_index", "deleted_ms", b"deleted_ms", "format", b"format", "last_uid_validity", b"last_uid_validity", "modseq", b"modseq", "next_mailbox", b"next_mailbox", "next_message", b"next_message", "restore_epoch", b"restore_epoch"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___AccountTombstone: _TypeAlias = AccountTombstone  # noqa: Y015
+
+@_typing.final
+class TombstoneArchiveRecord(_message.Message):
+    """Describes the archive of a shard's tombstones."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    FORMAT_FIELD_NUMBER: _builtins.int
+    ARCHIVED_COUNT_FIELD_NUMBER: _builtins.int
+    RECOVERY_FLOORS_FIELD_NUMBER: _builtins.int
+    format: _builtins.int
+    archived_count: _builtins.int
+    """How often a tombstone has been archived."""
+    @_builtins.property
+    def recovery_floors(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """The floor of each forced recovery and restore, which is applied when a tombstone is used."""
+
+    def __init__(
+        self,
+        *,
+        format: _builtins.int = ...,
+        archived_count: _builtins.int = ...,
+        recovery_floors: _abc.Iterable[_builtins.int] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["archived_count", b"archived_count", "format", b"format", "recovery_floors", b"recovery_floors"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___TombstoneArchiveRecord: _TypeAlias = TombstoneArchiveRecord  # noqa: Y015
+
+@_typing.final
+class ArchivedSpellingsRecord(_message.Message):
+    """The spellings of one folded name that deleted accounts have had, oldest first."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    FORMAT_FIELD_NUMBER: _builtins.int
+    SPELLINGS_FIELD_NUMBER: _builtins.int
+    format: _builtins.int
+    @_builtins.property
+    def spellings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
+        """Each is masked with a hash of the folded name. An empty one is the folded name itself."""
+
+    def __init__(
+        self,
+        *,
+        format: _builtins.int = ...,
+        spellings: _abc.Iterable[_builtins.bytes] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["format", b"format", "spellings", b"spellings"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ArchivedSpellingsRecord: _TypeAlias = ArchivedSpellingsRecord  # noqa: Y015
 
 @_typing.final
 class DivergencePointRecord(_message.Message):

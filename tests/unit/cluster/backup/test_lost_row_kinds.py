@@ -18,14 +18,15 @@ from mailraft.wire import documents
 REPEATED_ROWS = "message_record message_records blob BLOBS body cold_body document_content request"
 COMPARED_ROWS = """
     account_record tombstone password last_login mailbox_record expunged_record grantee document
-    alias ALIASES change
+    alias ALIASES change archived_tombstone
 """
 DERIVED_ROWS = """
     mailbox_name mailbox_role uid uid_mailbox received_index received_mailbox thread_key
     modseq_index vanished_record thread_member thread_record thread_task thread_tasks keyword
     deleted_mailbox_record mailbox_tombstone expunged_modseq_index expiry_index blob_access
     grant_summary document_summary document_expiry document_expiries due_documents due_position
-    name_pointer name_pointers NAME_POINTERS_RECORD FEED_HEAD feed_record
+    name_pointer name_pointers NAME_POINTERS_RECORD FEED_HEAD feed_record keywords NAME_POINTERS
+    archive archived_spellings recent_deletion RECENT_DELETIONS TOMBSTONE_ARCHIVE_RECORD
 """
 # An upload is no change until a message refers to it.
 INTERNAL_ROWS = """

@@ -12,12 +12,17 @@ from mailraft.wire.slots import compute_slot
 DELETED_MS = 100_000
 
 
-def test_only_a_deleted_account_with_one_alias_target_has_a_successor():
+@pytest.mark.parametrize("is_archived", [False, True])
+def test_only_a_deleted_account_with_one_alias_target_has_a_successor(is_archived):
     """The rows of live accounts, of foreign slots and of other kinds say nothing about renames."""
     names = ("renamed", "list", "live", "foreign")
     prefixes = {each: keys.account_prefix(compute_slot(each), each.encode()) for each in names}
     tombstone = AccountTombstone(deleted_ms=DELETED_MS).SerializeToString()
-    rows = {keys.tombstone(prefixes[each]): tombstone for each in ("renamed", "list", "foreign")}
+    deleted = [prefixes[each] for each in ("renamed", "list", "foreign")]
+    if is_archived:
+        rows = {keys.recent_deletion(DELETED_MS, each): b"" for each in deleted}
+    else:
+        rows = {keys.tombstone(each): tombstone for each in deleted}
     rows[keys.account_record(prefixes["live"])] = b""
     rows[keys.SHARD_CLOCK] = rows[keys.DERIVATION] = b"\xff"
     for name in names:

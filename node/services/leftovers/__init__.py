@@ -1,0 +1,1 @@
+"""Removes what deleted accounts, aliases and messages have left in other places."""
