@@ -56,6 +56,7 @@ from mailraft.node.admin.search_index import SearchIndexService
 from mailraft.node.admin.shard_clocks import ShardClockKeeper, keeps_clock
 from mailraft.node.admin.store_tokens import StoreTokens
 from mailraft.node.admin.voting import VotingMonitor
+from mailraft.node.audit.expiry import MAX_DAYS_DEFAULT, DeletionLogExpiry
 from mailraft.node.audit.files import choose_directory
 from mailraft.node.audit.recorder import observe_command
 from mailraft.node.audit.service import DeletionLogService
@@ -209,6 +210,7 @@ class NodeOptions:
     cold: ColdOptions = ColdOptions()  # noqa: RUF009  # immutable
     query_cache_bytes: int = QUERY_CACHE_BYTES_DEFAULT
     deletion_log_bytes: int = MAX_BYTES_DEFAULT
+    deletion_log_days: int = MAX_DAYS_DEFAULT
 
 
 class NodeServer:
@@ -644,6 +646,12 @@ class NodeServer:
             are_peers_serving=self.digest_exchange.are_peers_serving,
         ).declare_task()
         yield declare_wal_trimming(self._store)
+        yield DeletionLogExpiry(
+            self._deletion_log,
+            self._options.deletion_log_days,
+            lambda: filter(is_mail_replica, self._replicas_to_maintain()),
+            self.wall_ms,
+        ).declare_task()
         yield self.leftover_sweeper.declare_task()
         replicas = self._new_worklist(is_mail_replica)
         yield MarkerCompactor(self._store, replicas, lambda: self._space.full).declare_task()

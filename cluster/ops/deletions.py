@@ -261,6 +261,8 @@ def _describe_log(
             continue
         coverage.dropped += gap.count
         period = f"between {_format_time(gap.from_ms)} and {_format_time(gap.until_ms)}"
+        if not gap.from_ms:
+            period = f"before {_format_time(gap.until_ms)}"
         loss = f"{gap.count} records were dropped" if gap.count else "records may be missing"
         coverage.problems.append(f"{loss} {period}, because {gap.reason}")
     return coverage

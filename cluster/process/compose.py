@@ -312,6 +312,7 @@ def _build_node(settings: NodeSettings, account_key: bytes) -> ManagedServer:
         account_key=account_key,
         audit_file=settings.audit_file or settings.data_dir / "audit.jsonl",
         deletion_log_bytes=settings.deletion_log_bytes,
+        deletion_log_days=settings.deletion_log_days,
         scrub_bytes_per_s=settings.scrub_bytes_per_s,
         search_index=settings.search_index,
         search_index_on_demand=settings.search_index_on_demand,

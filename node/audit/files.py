@@ -13,6 +13,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from mailraft.common import private_files
+from mailraft.node.audit import lines
 
 FILE_MAX_BYTES = 4 * 1024 * 1024  # A search holds one whole file in memory.
 _FILES_MIN = 8
@@ -52,7 +53,7 @@ class FileSeries:
         matches = (self._pattern.fullmatch(each.name) for each in self._directory.iterdir())
         return sorted(int(match[1]) for match in matches if match)
 
-    def append(self, lines: Sequence[bytes], max_bytes: int) -> int:
+    def append(self, batch: Sequence[bytes], max_bytes: int) -> int:
         """Append the first lines, as many as belong in one file, and return their number.
 
         After an error, the file contains none of them.
@@ -72,7 +73,7 @@ class FileSeries:
             if size_bytes and os.pread(file, 1, size_bytes - 1) != b"\n":
                 data += b"\n"
             count = 0
-            for line in lines:
+            for line in batch:
                 data += line
                 count += 1
                 if size_bytes + len(data) >= file_max_bytes:
@@ -99,6 +100,27 @@ class FileSeries:
             if free_bytes < 0:
                 return paths[: index + 1]
         return []
+
+    def list_begun_before(self, time: str) -> list[Path]:
+        """Return the files whose first line is older than a formatted time, or that are empty."""
+        found = []
+        for path in map(self.get_path, self.list_numbers()):
+            with path.open("rb") as file:
+                if lines.get_time(file.readline()) < time:
+                    found.append(path)
+        return found
+
+    def remove_before(self, time: str, first_line: bytes) -> None:
+        """Remove the lines that are older than a formatted time, and put `first_line` there."""
+        paths = self.list_begun_before(time)
+        for path in paths:
+            stored = path.read_bytes().splitlines(keepends=True)
+            kept = [each for each in stored if lines.get_time(each) >= time]
+            # A search reports a missing number, and the last of these files must keep `first_line`.
+            if not kept and path != paths[-1] and path == self.get_path(self.list_numbers()[0]):
+                path.unlink()
+            else:
+                private_files.replace(path, b"".join([first_line, *kept]))
 
     @property
     def newest(self) -> int:

@@ -67,6 +67,11 @@ def get_time(line: bytes) -> str:
     return line[_TIME_START:_TIME_END].decode("ascii", "replace")
 
 
+def is_start(line: bytes) -> bool:
+    """Return whether a line only tells from when on the log is complete."""
+    return f',"action":"{START}"'.encode() in line
+
+
 def format_time(time_ms: int) -> str:
     return f"{_format_second(time_ms // 1000)}.{time_ms % 1000:03d}Z"
 

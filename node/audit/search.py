@@ -21,7 +21,6 @@ LIMIT_MAX = 1_000
 RESPONSE_MAX_BYTES = 3 * 1024 * 1024
 PROBLEMS_MAX = 10
 _GAP_TEXT = f',"action":"{lines.GAP}",'.encode()
-_START_TEXT = f',"action":"{lines.START}"'.encode()
 
 
 class DeletionSearch:
@@ -88,7 +87,7 @@ class DeletionSearch:
             for line in _find_lines(data, lines.encode_account(account)):
                 if _GAP_TEXT in line:
                     gap_lines.append(line)
-                elif _START_TEXT not in line:
+                elif not lines.is_start(line):
                     self._add_line(line)
         for line in gap_lines:
             self._add_gap(LogGap.from_record(json.loads(line)))

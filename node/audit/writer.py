@@ -42,6 +42,7 @@ RUNNING_FILE = "deletion-log.running"
 QUEUE_FULL = "the log's disk was too slow"
 WRITE_FAILED = "the log could not be written"
 DISPLACED = "newer bulk deletions have displaced them"
+EXPIRED = "they have reached the maximum age"
 CRASHED = "the node stopped before it had completed its log"
 
 
@@ -121,6 +122,29 @@ class DeletionLogWriter:
             if not self._is_closed:
                 self._flush()
 
+    def expire(self, cutoff_ms: int) -> None:
+        """Remove the records that are older than a time. The call blocks, and raises OSError."""
+        cutoff = lines.format_time(cutoff_ms)
+        with self._files_lock:
+            if self._is_closed or not self._is_open or not self._has_records_before(cutoff):
+                return
+            self._flush()
+            # The gap must be durable first, so that no search calls the expired period complete.
+            gap = LogGap(lines.ALL_ACCOUNTS, EXPIRED, 0, cutoff_ms)
+            self._write(self.main, [gap.to_line(self._wall_ms())])
+            self.main.sync()
+            private_files.remove_temporary_files(self._directory)
+            self.bulk.remove_before(cutoff, b"")
+            self.main.remove_before(cutoff, _encode_start(cutoff_ms))
+
+    def _has_records_before(self, time: str) -> bool:
+        return any(
+            lines.get_time(line) < time and not lines.is_start(line)
+            for series in (self.main, self.bulk)
+            for path in series.list_begun_before(time)
+            for line in path.read_bytes().splitlines()
+        )
+
     def close(self) -> None:
         """Write the last records, and mark the log as complete if none is missing."""
         if not self._files_lock.acquire(timeout=CLOSE_TIMEOUT_S):
@@ -184,8 +208,7 @@ class DeletionLogWriter:
             line = LogGap(lines.ALL_ACCOUNTS, CRASHED, written_ms, now_ms).to_line(now_ms)
         else:
             # Records have been queued or counted since then, so the log covers that time too.
-            start = {"account": lines.ALL_ACCOUNTS, "action": lines.START}
-            line = lines.encode(self._started_ms, start)
+            line = _encode_start(self._started_ms)
         self._write(self.main, [line])
         self._is_open = True
 
@@ -240,3 +263,7 @@ class DeletionLogWriter:
                 known.from_ms = min(known.from_ms, gap.from_ms)
                 known.until_ms = max(known.until_ms, gap.until_ms)
                 known.count += gap.count
+
+
+def _encode_start(time_ms: int) -> bytes:
+    return lines.encode(time_ms, {"account": lines.ALL_ACCOUNTS, "action": lines.START})

@@ -150,6 +150,8 @@ class NodeSettings(ServerSettings):
 
     The log is a directory next to `audit_file`, and never takes more than 5% of that disk.
     """
+    deletion_log_days: int = Field(default=400, ge=1)
+    """Number of days after which a record leaves the deletion log."""
     memtable_bytes: Size = Field(default=64 * MIB, ge=4 * MIB)
     """Memory for recently written data of all shards together, in bytes.
 

@@ -246,3 +246,32 @@ def test_the_log_is_next_to_a_regular_audit_file(tmp_path):
     data = Path("data")
     assert files.choose_directory(tmp_path / "a.jsonl", data, 2) == tmp_path / "a.jsonl.deletions-2"
     assert files.choose_directory(Path(os.devnull), data, 2) == data / "audit.jsonl.deletions-2"
+
+
+@pytest.mark.parametrize("count", [1, 200], ids=["one file", "bulk files"])
+def test_expired_records_leave_every_file_and_become_a_gap(log, count):
+    """A search reports the expired period, and is complete for the time after it."""
+    log.add("former", count)
+    cutoff_ms = log.now_ms + 1
+    log.now_ms += 1_000
+    log.add("bob")
+    log.writer.flush()
+    log.writer.expire(cutoff_ms)
+    assert not [each for each in log.directory.iterdir() if b"former" in each.read_bytes()]
+    former = log.search("former", until_ms=cutoff_ms - 1)
+    assert (list(former.records), list_gaps(former)) == ([], [(writer.EXPIRED, 0)])
+    log.add("former", 20)
+    bob = log.search("bob", since_ms=cutoff_ms + 1)
+    assert (len(bob.records), list_gaps(bob), list(bob.problems)) == (1, [], [])
+    assert bob.start_ms == cutoff_ms
+    assert len(log.search("former").records) == 20
+
+
+def test_a_log_without_old_records_stays_complete(log):
+    """The line with which the log begins is no record."""
+    log.now_ms += 1_000
+    log.add("bob")
+    log.writer.flush()
+    log.writer.expire(START_MS + 500)
+    bob = log.search("bob")
+    assert (len(bob.records), list_gaps(bob), bob.start_ms) == (1, [], START_MS)
