@@ -3,7 +3,7 @@
 The store keeps keywords in lower case, but mail clients expect `$MailFlagBit0` or `ToDo` back as
 they wrote it. The first spelling of each keyword is kept in attributes of the INBOX, so all
 gateways agree on it, and it is included in every backup and account rename. A spelling
-that no message needs makes room for a new one, and nodes remove it after a while.
+that no message needs is replaced by a new one, and nodes remove it after a while.
 """
 
 from __future__ import annotations
@@ -76,7 +76,7 @@ class KeywordSpellings:
             new = self._find_unknown(flags)
             attributes = _add_spellings(inbox.attributes, new.values())
             if not new.keys() <= parse_spellings(attributes).keys():
-                attributes = await self._make_room(attributes, flags)
+                attributes = await self._free_space(attributes, flags)
             try:
                 if attributes != dict(inbox.attributes):
                     await self._client.update_mailbox(
@@ -112,7 +112,7 @@ class KeywordSpellings:
         is_old = time.monotonic() - self._loaded_s > CACHE_AGE_MAX_S
         return is_old and any(each.lower() in self._spellings for each in flags)
 
-    async def _make_room(self, attributes: dict[str, str], flags: list[str]) -> dict[str, str]:
+    async def _free_space(self, attributes: dict[str, str], flags: list[str]) -> dict[str, str]:
         """Return attributes in which the new keywords replace the oldest unused spellings."""
         mailboxes = await self._client.list_mailboxes(
             self._account_id, consistency=Consistency.LEASE

@@ -83,7 +83,7 @@ async def _commit_within_limits(
     fingerprint: bytes,
     call: HandlerCall,
 ) -> mutations.WriteResult:
-    """Commit changes of rights. At a limit, the grants of deleted users and groups make room."""
+    """Commit changes of rights. At a limit, remove the grants of deleted grantees first."""
     commit = partial(
         mutations.commit_action,
         request,

@@ -86,7 +86,7 @@ async def test_spellings_survive_import_and_export(client, tmp_path):
         assert (target / "dovecot-keywords").read_text() == "0 $MailFlagBit0\n"
 
 
-async def test_unused_spellings_make_room_for_new_ones(client):
+async def test_new_spellings_replace_unused_ones_at_the_limit(client):
     """The oldest unused ones go first, and one that a message has stays."""
     old = [f"Keyword{number:04}" for number in range(1_000)]
     await KeywordSpellings(client, "alice").register(old)

@@ -275,7 +275,7 @@ async def test_only_the_shares_of_deleted_accounts_are_removed(site):
     assert await client.get_documents("kept", [share_pointers.locate_pointer("ann")])
 
 
-async def test_deleted_grantees_make_room_at_the_limit(site, monkeypatch):
+async def test_deleted_grantees_are_removed_at_the_limit(site, monkeypatch):
     """The limit still applies to those that exist."""
     monkeypatch.setattr(rules, "MAILBOX_GRANTEES_MAX", 2)
     await site.share("ann", "first")
