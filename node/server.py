@@ -56,6 +56,7 @@ from mailraft.node.admin.search_index import SearchIndexService
 from mailraft.node.admin.shard_clocks import ShardClockKeeper, keeps_clock
 from mailraft.node.admin.store_tokens import StoreTokens
 from mailraft.node.admin.voting import VotingMonitor
+from mailraft.node.audit.expiry import MAX_DAYS_DEFAULT, DeletionLogExpiry
 from mailraft.node.audit.files import choose_directory
 from mailraft.node.audit.recorder import observe_command
 from mailraft.node.audit.service import DeletionLogService
@@ -125,7 +126,8 @@ from mailraft.node.repair.repairs import RepairManager
 from mailraft.node.repair.scrub import SavedCopy, Scrub
 from mailraft.node.repair.service import RepairService
 from mailraft.node.replica.shard import Replica
-from mailraft.node.replica.worklist import ReplicaWorklist, is_mail_leader
+from mailraft.node.replica.worklist import ReplicaWorklist, is_mail_leader, is_mail_replica
+from mailraft.node.runtime.deletion_markers import MarkerCompactor
 from mailraft.node.runtime.dropped_replicas import DroppedReplicaReclaimer
 from mailraft.node.runtime.erasure_schedule import ErasureScheduler, declare_wal_trimming
 from mailraft.node.runtime.full_disk_purge import FullDiskPurger
@@ -140,6 +142,7 @@ from mailraft.node.search_index.copying import LeaderIndexClient
 from mailraft.node.search_index.manager import SearchIndex
 from mailraft.node.services.base import BoundService, HandlerWrapper
 from mailraft.node.services.full_suppression_lists import FullSuppressionLists
+from mailraft.node.services.leftovers.sweeper import LeftoverSweeper
 from mailraft.node.services.names.pointers import NamePointers
 from mailraft.node.services.names.service import NamePointerService
 from mailraft.node.services.names.shard_calls import PointerClient
@@ -207,6 +210,7 @@ class NodeOptions:
     cold: ColdOptions = ColdOptions()  # noqa: RUF009  # immutable
     query_cache_bytes: int = QUERY_CACHE_BYTES_DEFAULT
     deletion_log_bytes: int = MAX_BYTES_DEFAULT
+    deletion_log_days: int = MAX_DAYS_DEFAULT
 
 
 class NodeServer:
@@ -387,6 +391,23 @@ class NodeServer:
             Throttle(self.budget),
             lambda: self.name_pointers.current_round,
         )
+
+    @cached_property
+    def leftover_sweeper(self) -> LeftoverSweeper:
+        """The task that removes what deleted accounts, aliases and messages have left behind."""
+        leaders = self._new_worklist(is_mail_leader)
+        return LeftoverSweeper(
+            self,
+            PointerClient(self, self._channels),
+            Throttle(self.budget),
+            replicas=partial(self._replicas_to_maintain, leaders),
+            dismiss=leaders.dismiss,
+            is_ready=self._is_ready_for_sweep,
+        )
+
+    def _is_ready_for_sweep(self, replica: Replica) -> bool:
+        is_restoring = self.cluster.current().HasField("restore")
+        return not is_restoring and self.name_pointers.has_all_targets(replica)
 
     @cached_property
     def archive_holds(self) -> ArchiveHolds:
@@ -625,6 +646,15 @@ class NodeServer:
             are_peers_serving=self.digest_exchange.are_peers_serving,
         ).declare_task()
         yield declare_wal_trimming(self._store)
+        yield DeletionLogExpiry(
+            self._deletion_log,
+            self._options.deletion_log_days,
+            lambda: filter(is_mail_replica, self._replicas_to_maintain()),
+            self.wall_ms,
+        ).declare_task()
+        yield self.leftover_sweeper.declare_task()
+        replicas = self._new_worklist(is_mail_replica)
+        yield MarkerCompactor(self._store, replicas, lambda: self._space.full).declare_task()
         yield ErasureScheduler(self._store, self.wall_ms, lambda: self._space.full).declare_task()
 
     def _list_full_shards(self) -> Iterable[Replica]:
