@@ -18,6 +18,7 @@ import pytest
 
 from api_site import run_api_site
 from imap_client import ImapTestClient
+from mailraft.accounts.addresses import restore_gate
 from mailraft.accounts.domains import cache
 from mailraft.client.ids import request_ids
 from mailraft.common import pacing
@@ -183,6 +184,8 @@ async def prepare(directory, name):
                 deliveries = (mail.deliver(MAIL, to=[ACCOUNT]) for _ in range(LISTED_THREADS))
                 await asyncio.gather(*deliveries)
             operations = Operations(site, lmtp, imap, receipt.recipients[0].message_id)
+            # A gateway's first lookup may sleep until it has the current map, and would not wake.
+            await getattr(operations, name)()
             async with pause_periodic_tasks():
                 yield operations
         finally:
@@ -225,7 +228,8 @@ async def test_an_operation_keeps_to_its_budget(name, tmp_path, monkeypatch):
     """Neither the Python calls, the RPCs nor the log entries have grown by a tenth."""
     # On a slow machine, the table of domains would otherwise expire in every round.
     monkeypatch.setattr(cache, "MAX_AGE_S", 3_600)
-    # So would the time slices.
+    # So would the cluster map and the time slices.
+    monkeypatch.setattr(restore_gate, "MAP_MAX_AGE_S", 3_600)
     monkeypatch.setattr(pacing, "TIME_SLICE_S", 3_600)
     async with prepare(tmp_path, name) as operations:
         await measure_round(operations, name)  # This round fills the caches.
