@@ -200,6 +200,8 @@ class RestoreGate:
             if cluster_map.epoch >= epoch:
                 return True
             await asyncio.sleep(MAP_POLL_S)
+            # A newer epoch in a response makes the client fetch the map, unless it just has.
+            await self._read_serving_epoch(name)
             cluster_map = await self._map.refresh()
         raise errors.UnavailableError("the gateway's copy of the cluster map is out of date")
 

@@ -37,14 +37,17 @@ from mailraft.gateway.delivery.envelope import EnvelopePath
 from mailraft.gateway.delivery.recipients import resolve_recipients
 from mailraft.gateway.queue.handler import QueuePolicy
 from mailraft.gateway.queue.runner import QueueRunner
+from mailraft.router.core.map_refresh import MapRefresh
 from mailraft.v1 import cluster_pb2
 from mailraft.wire import feature_levels
 from mailraft.wire.credentials import Insecure
 from mailraft.wire.map_policy import build_policy_response
 from mailraft.wire.server.account_scope import ALL
 from managesieve_client import PASSWORD, PASSWORD_HASH
+from restored_site import ControlledSite
 from site_builder import InProcessSite
 from stored_domains import fail_domain_reads
+from waiting import wait_until
 
 ANNA = "anna@example.org"
 BERT = "bert@example.org"
@@ -262,6 +265,21 @@ async def test_a_stale_map_is_not_trusted_when_the_first_names_appear(site, monk
     copy.map.restore.SetInParent()
     with pytest.raises(RestoreInProgressError):
         await resolver.resolve(address)
+
+
+async def test_the_map_is_fetched_even_if_the_client_has_just_done_so(tmp_path, monkeypatch):
+    """A client ignores a newer epoch at such a moment, which must not defer the first mail."""
+    async with ControlledSite(tmp_path / "site") as running:
+        await running.client.create_account(ANNA)
+        client = running.connect(direct=True)
+        known_epoch = (await client.cluster_map()).epoch
+        await running.run("settings set undelete_window=1h")
+        await wait_until(lambda: running.get_map().epoch > known_epoch)
+        gate = RestoreGate(client, AsyncMock(**{"read.return_value.is_restoring": False}))
+        may_start = iter([False])
+        monkeypatch.setattr(MapRefresh, "try_start", lambda _: next(may_start, True))
+        await gate.confirm(ANNA)
+        assert (await client.cluster_map()).epoch > known_epoch
 
 
 async def test_a_read_from_before_the_end_of_a_restore_is_not_used(site):
