@@ -32,6 +32,7 @@ log = logging.getLogger(__name__)
 POLL_S: Final = 5.0
 PASS_INTERVAL_MS: Final = 86_400_000
 RETRY_INTERVAL_MS: Final = 3_600_000
+NOT_READY_INTERVAL_MS: Final = 60_000
 STEP_ACCOUNTS: Final = 16
 ROWS_PER_ACCOUNT: Final = 5  # The number of reads that an account without leftovers takes.
 
@@ -77,6 +78,8 @@ class LeftoverSweeper:
                 self._dismiss(replica, next_ms)
             elif self._is_ready(replica):
                 due[replica] = ShardCleanup(self._node, replica, self._client, self._throttle)
+            else:
+                self._dismiss(replica, now_ms + NOT_READY_INTERVAL_MS)
         # Tombstones come first in all shards, because they slow down every other scan.
         for work in (names.archive_tombstones, names.expire_pointers, _sweep_accounts):
             for replica, cleanup in due.items():
