@@ -102,7 +102,9 @@ async def test_every_rpc_denies_other_accounts(ports: ServingPorts, port: str) -
             for each in statuses:
                 assert each.startswith("PERMISSION_DENIED"), (path, account_id, each)
                 assert any(text in each for text in DENIAL_TEXTS), (path, each)
-        all_accounts = "/mailraft.v1.SessionService/" in path or path.endswith("/ListDueDocuments")
+        all_accounts = "/mailraft.v1.SessionService/" in path or path.endswith(
+            ("/ListDueDocuments", "/ReportCertificates")
+        )
         if not all_accounts and not path.endswith("/UploadBlob"):
             for each in await collect_statuses(ports, port, path, method.input_type, OWN):
                 assert not each.startswith("PERMISSION_DENIED"), (path, each)
