@@ -439,7 +439,7 @@ async def test_an_outage_is_marked_once_in_a_bucket_with_the_current_head(cluste
     cluster.store.is_remote = True
     service = cluster.create_service()
     await service.begin()
-    await asyncio.sleep(0.01)  # The next poll must have a later time than the head file.
+    cluster.faults[1] = {"time_ms": time.time_ns() // 1_000_000 + 1_000}
     await service.step()
     silence(cluster, 1, 2)
     await service.step()
