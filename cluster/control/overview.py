@@ -6,7 +6,6 @@ An alarm keeps its id for as long as its cause persists. If the meta group has n
 
 from __future__ import annotations
 
-import datetime as dt
 import itertools
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
@@ -19,6 +18,7 @@ from mailraft.cluster.control.disk_alarms import iter_space_alarms
 from mailraft.cluster.control.moves import is_caught_up
 from mailraft.cluster.control.node_jobs import META_REPLICATION
 from mailraft.cluster.control.observed import ClusterObservation
+from mailraft.cluster.control.restore_command import format_restore_command
 from mailraft.cluster.control.round_trips import list_round_trips
 from mailraft.cluster.control.topology.zones import PlacementNode
 from mailraft.cluster.control.upgrades import get_enabled_level
@@ -202,12 +202,7 @@ def _iter_alarms(
 
 
 def _build_restore_alarm(restore: cluster_pb2.ClusterRestore) -> admin_pb2.Alarm:
-    command = f"mailraft restore cluster --store STORE --of {restore.source_cluster_id}"
-    if restore.at_time_ms:
-        moment = dt.datetime.fromtimestamp(restore.at_time_ms / 1000, dt.UTC)
-        command += f" --at {moment.isoformat(timespec='milliseconds').replace('+00:00', 'Z')}"
-    if restore.backup_id:
-        command += f" --backup {restore.backup_id}"
+    command = format_restore_command(restore)
     return admin_pb2.Alarm(
         id="restore-unfinished",
         severity=_CRITICAL,

@@ -9,10 +9,8 @@ from dataclasses import dataclass
 from mailraft.cluster.backup.restoring.shard_survey import (
     BackupReader,
 )
-from mailraft.cluster.backup.time_format import format_time
 from mailraft.common.progress import ProgressBar, SilentProgress
 from mailraft.internal.v1 import meta_pb2
-from mailraft.v1 import cluster_pb2
 
 ProgressFactory = Callable[[str, int], AbstractContextManager[ProgressBar]]
 
@@ -42,13 +40,3 @@ def describe_goal(reader: BackupReader) -> meta_pb2.BeginRestore:
     return meta_pb2.BeginRestore(
         source_cluster_id=reader.cluster_id, at_time_ms=reader.at_ms or 0, backup_id=reader.backup
     )
-
-
-def format_command(unfinished: cluster_pb2.ClusterRestore) -> str:
-    """Return the command that resumes a restore. The cluster does not know the store."""
-    command = f"mailraft restore cluster --store STORE --of {unfinished.source_cluster_id}"
-    if unfinished.at_time_ms:
-        command += f" --at {format_time(unfinished.at_time_ms)}"
-    if unfinished.backup_id:
-        command += f" --backup {unfinished.backup_id}"
-    return command

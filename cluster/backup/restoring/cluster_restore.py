@@ -15,7 +15,6 @@ from mailraft.cluster.backup.restoring.account_writer import RestoreTarget
 from mailraft.cluster.backup.restoring.cluster_options import (
     ClusterRestoreOptions,
     describe_goal,
-    format_command,
 )
 from mailraft.cluster.backup.restoring.install_plan import CannotInstallError
 from mailraft.cluster.backup.restoring.installation import BackupInstallation
@@ -23,6 +22,7 @@ from mailraft.cluster.backup.restoring.restore import ClusterRestoreResult
 from mailraft.cluster.backup.restoring.shard_survey import (
     BackupReader,
 )
+from mailraft.cluster.control.restore_command import format_restore_command
 from mailraft.cluster.errors import ClusterError
 from mailraft.internal.v1 import restore_service_pb2
 from mailraft.wire import feature_levels
@@ -110,9 +110,10 @@ async def abandon_restore(target: RestoreTarget, *, dry_run: bool) -> bool:
         return is_marked
     unfinished = progress.map.restore
     if unfinished.pending_shards:
+        command = format_restore_command(unfinished)
         raise ClusterError(
             f"{len(unfinished.pending_shards)} shards are not installed, and cannot run",
-            f"install what remains of them with `{format_command(unfinished)} --accept-partial`",
+            f"install what remains of them with `{command} --accept-partial`",
         )
     if not dry_run:
         await domains.unmark_restore()

@@ -19,7 +19,6 @@ from mailraft.cluster.backup.restoring.account_writer import RestoreTarget
 from mailraft.cluster.backup.restoring.cluster_options import (
     ClusterRestoreOptions,
     describe_goal,
-    format_command,
 )
 from mailraft.cluster.backup.restoring.cold_messages import ColdMessageMover
 from mailraft.cluster.backup.restoring.install_plan import CannotInstallError, ShardPart
@@ -35,6 +34,7 @@ from mailraft.cluster.backup.restoring.shard_survey import (
     survey_shards,
 )
 from mailraft.cluster.backup.time_format import format_time
+from mailraft.cluster.control.restore_command import format_restore_command
 from mailraft.cluster.errors import ClusterError
 from mailraft.common.concurrency import run_concurrently
 from mailraft.common.progress import ProgressBar
@@ -116,9 +116,10 @@ class BackupInstallation:
             and earlier.backup_id == goal.backup_id
         )
         if earlier.pending_shards and (self._options.copy or not is_same_goal):
+            command = format_restore_command(earlier)
             raise ClusterError(
                 f"{len(earlier.pending_shards)} shards still wait for an earlier restore",
-                f"finish that with `{format_command(earlier)}`, or use another new cluster",
+                f"finish that with `{command}`, or use another new cluster",
             )
         if self._options.copy:
             raise CannotInstallError("--copy was given")
