@@ -1,0 +1,148 @@
+"""Compare a cluster that has deleted many accounts with one that has deleted none.
+
+Both have three nodes, with TLS and fsync, and the same live accounts. Each round measures one of
+them while the processes of the other are suspended. One sender delivers without a pause, for three
+periods of the nodes' most frequent scan, and the longest delivery counts. The time of
+`mailraft account list` includes the start of the command, so that of its call is shown too.
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import itertools
+import subprocess
+import sys
+import time
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from pathlib import Path
+from statistics import median
+from typing import NamedTuple
+
+import psutil  # type: ignore[import-untyped]
+
+from bench import figures, harness, pairing
+from mailraft.cluster.local.cluster import LocalCluster
+
+LIVE_ACCOUNTS = [f"user-{number}@example.org" for number in range(20)]
+MESSAGE = b"Subject: hello\r\n\r\n" + b"a line of text\r\n" * 100
+CHURN_TASKS = 200
+LISTS = 9
+DEADLINE_S = 60.0
+RATIO_AIM = 1.5
+HEADS = ("cluster", "longest delivery ms", "`account list` ms", "its call ms")
+
+
+class Delays(NamedTuple):
+    """The result of one round in one cluster."""
+
+    longest_delivery_ms: float
+    list_command_ms: float
+    list_call_ms: float
+
+
+@contextmanager
+def suspend(cluster: LocalCluster) -> Iterator[None]:
+    """Keep the background work of a cluster from slowing the other one down."""
+    processes = [psutil.Process(each.pid) for each in cluster.children()]
+    for process in processes:
+        process.suspend()
+    try:
+        yield
+    finally:
+        for process in processes:
+            process.resume()
+
+
+async def populate(cluster: LocalCluster, deleted_accounts: int) -> None:
+    numbers = iter(range(deleted_accounts))
+    async with cluster.client(deadline_s=DEADLINE_S) as client:
+
+        async def churn() -> None:
+            for number in numbers:
+                account = f"ticket-{number}@example.org"
+                await client.create_account(account)
+                await client.delete_account(account)
+
+        for account in LIVE_ACCOUNTS:
+            await client.create_account(account)
+        await asyncio.gather(*(churn() for _ in range(CHURN_TASKS)))
+
+
+def time_list_command_ms(cluster: LocalCluster) -> float:
+    program = Path(sys.executable).with_name("mailraft")
+    connection = [f"--server={cluster.router_address}", f"--certs={cluster.certs_folder}"]
+    start_s = time.perf_counter()
+    subprocess.run([program, "account", "list", *connection], check=True, capture_output=True)
+    return 1000 * (time.perf_counter() - start_s)
+
+
+async def measure(cluster: LocalCluster, duration_s: float) -> Delays:
+    await cluster.wait_ready(harness.READY_DEADLINE_S)
+    async with cluster.client(deadline_s=DEADLINE_S) as client:
+        recipients = itertools.cycle(LIVE_ACCOUNTS)
+
+        async def time_deliveries_ms(duration_s: float) -> list[float]:
+            times_ms = []
+            end_s = time.perf_counter() + duration_s
+            while (start_s := time.perf_counter()) < end_s:
+                await client.deliver(MESSAGE, to=[next(recipients)])
+                times_ms.append(1000 * (time.perf_counter() - start_s))
+            return times_ms
+
+        async def time_list_call_ms() -> float:
+            start_s = time.perf_counter()
+            listed = [each async for each in client.list_accounts(exclude_internal=True)]
+            assert len(listed) == len(LIVE_ACCOUNTS), f"{len(listed)} accounts are listed"
+            return 1000 * (time.perf_counter() - start_s)
+
+        # A cluster that was suspended elects leaders first.
+        await time_deliveries_ms(duration_s / 9)
+        deliveries_ms = await time_deliveries_ms(duration_s)
+        calls_ms = [await time_list_call_ms() for _ in range(LISTS)]
+    commands_ms = [time_list_command_ms(cluster) for _ in range(LISTS)]
+    return Delays(max(deliveries_ms), median(commands_ms), median(calls_ms))
+
+
+async def compare(accounts: int, rounds: int, duration_s: float) -> dict[str, list[Delays]]:
+    async with harness.local_cluster() as empty, harness.local_cluster() as aged:
+        await populate(empty, 0)
+        start_s = time.monotonic()
+        await populate(aged, accounts)
+        print(f"created and deleted {accounts:,} accounts in {time.monotonic() - start_s:.0f} s")
+        pairs = {"aged": (aged, empty), "empty": (empty, aged)}
+        delays: dict[str, list[Delays]] = {name: [] for name in pairs}
+        for number in range(rounds):
+            for name in pairing.order_for_round(pairs, number):
+                measured, other = pairs[name]
+                with suspend(other):
+                    delays[name].append(await measure(measured, duration_s))
+    return delays
+
+
+def report(delays: dict[str, list[Delays]]) -> None:
+    rows = [
+        [name, *(f"{value:.1f}" for value in each)]
+        for name, rounds in delays.items()
+        for each in rounds
+    ]
+    print("", *figures.table(HEADS, rows), sep="\n")
+    for field in Delays._fields:
+        aged, empty = ([getattr(each, field) for each in rounds] for rounds in delays.values())
+        ratios = pairing.divide(aged, empty)
+        verdict = "met" if median(ratios) <= RATIO_AIM else "missed"
+        print(f"{field}, aged / empty: {pairing.format_ratio(ratios)}; aim {RATIO_AIM}: {verdict}")
+
+
+def main(arguments: Sequence[str]) -> int:
+    """Run the benchmark and print its report."""
+    parser = argparse.ArgumentParser(prog="bench deleted-accounts", description=__doc__)
+    parser.add_argument("--accounts", type=int, default=300_000, help="the deleted accounts")
+    parser.add_argument("--rounds", type=pairing.parse_rounds, default=4)
+    parser.add_argument("--seconds", type=float, default=45.0, help="the time of the deliveries")
+    parser.add_argument("--quick", action="store_true", help="only check that it runs")
+    parsed = parser.parse_args(arguments)
+    sizes = (200, 1, 1.0) if parsed.quick else (parsed.accounts, parsed.rounds, parsed.seconds)
+    report(asyncio.run(compare(*sizes)))
+    return 0
