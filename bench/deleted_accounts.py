@@ -14,8 +14,9 @@ import itertools
 import subprocess
 import sys
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
 from statistics import median
 from typing import NamedTuple
@@ -24,10 +25,12 @@ import psutil  # type: ignore[import-untyped]
 
 from bench import figures, harness, pairing
 from mailraft.cluster.local.cluster import LocalCluster
+from mailraft.wire.errors import OverloadedError
 
 LIVE_ACCOUNTS = [f"user-{number}@example.org" for number in range(20)]
 MESSAGE = b"Subject: hello\r\n\r\n" + b"a line of text\r\n" * 100
 CHURN_TASKS = 200
+OVERLOAD_PAUSE_S = 1.0
 LISTS = 9
 DEADLINE_S = 60.0
 RATIO_AIM = 1.5
@@ -55,6 +58,16 @@ def suspend(cluster: LocalCluster) -> Iterator[None]:
             process.resume()
 
 
+async def repeat_while_overloaded(call: Callable[[], Awaitable[object]]) -> None:
+    while True:
+        try:
+            await call()
+        except OverloadedError:
+            await asyncio.sleep(OVERLOAD_PAUSE_S)
+        else:
+            return
+
+
 async def populate(cluster: LocalCluster, deleted_accounts: int) -> None:
     numbers = iter(range(deleted_accounts))
     async with cluster.client(deadline_s=DEADLINE_S) as client:
@@ -62,8 +75,8 @@ async def populate(cluster: LocalCluster, deleted_accounts: int) -> None:
         async def churn() -> None:
             for number in numbers:
                 account = f"ticket-{number}@example.org"
-                await client.create_account(account)
-                await client.delete_account(account)
+                await repeat_while_overloaded(partial(client.create_account, account))
+                await repeat_while_overloaded(partial(client.delete_account, account))
 
         for account in LIVE_ACCOUNTS:
             await client.create_account(account)
@@ -110,7 +123,8 @@ async def compare(accounts: int, rounds: int, duration_s: float) -> dict[str, li
         await populate(empty, 0)
         start_s = time.monotonic()
         await populate(aged, accounts)
-        print(f"created and deleted {accounts:,} accounts in {time.monotonic() - start_s:.0f} s")
+        churn_s = time.monotonic() - start_s
+        print(f"created and deleted {accounts:,} accounts in {churn_s:.0f} s", flush=True)
         pairs = {"aged": (aged, empty), "empty": (empty, aged)}
         delays: dict[str, list[Delays]] = {name: [] for name in pairs}
         for number in range(rounds):
