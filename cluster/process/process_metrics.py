@@ -108,7 +108,8 @@ def collect_callers(usage: UsageLedger) -> Iterator[Metric]:
             "mailraft_caller_calls_total",
             "Calls, commands and parts of streams that have had a seat in the fair queue. The "
             "caller is the role and name of a certificate, or a protocol of the gateway. Beyond "
-            f"{CALLERS_MAX} callers, it is `{OTHER_CALLERS}`.",
+            f"{CALLERS_MAX} callers, it is `{OTHER_CALLERS}`. A new caller displaces those that "
+            "have been idle for a day.",
             labels=["caller"],
         ),
         "refusals": CounterMetricFamily(
@@ -138,7 +139,7 @@ def collect_callers(usage: UsageLedger) -> Iterator[Metric]:
         ),
     }
     for field, family in families.items():
-        for totals in list(usage.totals.values()):
+        for totals in usage.list_totals():
             family.add_metric([totals.name], getattr(totals, field))
         yield family
 

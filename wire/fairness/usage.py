@@ -6,17 +6,20 @@ import asyncio
 import contextvars
 import logging
 import math
+import time
 from collections import Counter
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import Final
+from weakref import WeakValueDictionary
 
 log = logging.getLogger(__name__)
 
 RATE_WINDOW_S: Final = 1.0
 CALLERS_MAX: Final = 256  # Each is a label of several metrics.
 OTHER_CALLERS: Final = "other"
+CALLER_IDLE_MAX_S: Final = 86_400.0
 # What follows this character in a caller's name, such as an address, is not reported.
 CONNECTION_SEPARATOR: Final = "\0"
 REPORT_INTERVAL_S: Final = 10.0
@@ -44,7 +47,7 @@ class DecayingCount:
         return self._count * math.exp((self._updated_s - now_s) / RATE_WINDOW_S) / RATE_WINDOW_S
 
 
-@dataclass(slots=True)
+@dataclass(slots=True, weakref_slot=True)
 class CallTotals:
     """The calls of one caller that are open, have ended or were refused, and their time."""
 
@@ -55,6 +58,13 @@ class CallTotals:
     refusals: int = 0
     wait_s: float = 0.0
     service_s: float = 0.0
+    # The ledger notes here what it has last seen, so that a call need not read the clock.
+    seen_count: int = 0
+    seen_s: float = 0.0
+
+    @property
+    def has_changed(self) -> bool:
+        return bool(self.running or self.waiting) or self.calls + self.refusals != self.seen_count
 
 
 class UsageLedger:
@@ -62,17 +72,39 @@ class UsageLedger:
 
     def __init__(self) -> None:
         self.totals: dict[str, CallTotals] = {}
+        # A queue may keep the totals of an idle caller, and continue them when that returns.
+        self._idle: WeakValueDictionary[str, CallTotals] = WeakValueDictionary()
         self._unreported = Counter[tuple[str, str]]()
         self._report_s = -math.inf
 
     def find_totals(self, caller: str) -> CallTotals:
         name = caller.partition(CONNECTION_SEPARATOR)[0]
-        if name not in self.totals and len(self.totals) >= CALLERS_MAX:
+        if totals := self.totals.get(name):
+            return totals
+        now_s = time.monotonic()
+        self._retire_idle_callers(now_s)
+        if len(self.totals) >= CALLERS_MAX and name not in self._idle:
             name = OTHER_CALLERS
-        totals = self.totals.get(name)
-        if totals is None:
-            totals = self.totals[name] = CallTotals(name)
-        return totals
+        if name not in self.totals:
+            self.totals[name] = self._idle.pop(name, None) or CallTotals(name, seen_s=now_s)
+        return self.totals[name]
+
+    def list_totals(self) -> list[CallTotals]:
+        """Return the totals of the callers that are not idle. Any thread may call this."""
+        idle = filter(None, (each() for each in self._idle.valuerefs()))
+        returned = {each.name: each for each in idle if each.has_changed}
+        return list((returned | self.totals).values())
+
+    def _retire_idle_callers(self, now_s: float) -> None:
+        """Keep callers that are long gone from using up the labels of the metrics."""
+        for totals in self.list_totals():
+            if totals.has_changed:
+                totals.seen_count = totals.calls + totals.refusals
+                totals.seen_s = now_s
+                self.totals[totals.name] = totals
+                self._idle.pop(totals.name, None)
+            elif now_s - totals.seen_s >= CALLER_IDLE_MAX_S:
+                self._idle[totals.name] = self.totals.pop(totals.name)
 
     def record_refusal(self, totals: CallTotals, account: str, now_s: float) -> None:
         """Count a refusal, and log those since the last report if a report is due."""

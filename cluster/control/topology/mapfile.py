@@ -30,7 +30,7 @@ from mailraft.wire.slots import SLOTS
 _FILE_MODE = 0o666  # A map holds no secret, so the umask decides who may read it.
 REPLICATION = 3
 SHARDS_MAX = 4_096
-NODES_MAX = 4_096
+NODES_MAX = 4_096  # Removed nodes do not count, as in the meta group.
 META_REPLICATION = 3
 FIRST_INCARNATION = 1
 FIRST_EPOCH = 1
@@ -254,11 +254,11 @@ def check(cluster_map: cluster_pb2.ClusterMap) -> None:
 
 def _check_nodes(cluster_map: cluster_pb2.ClusterMap) -> None:
     numbers = [node.id for node in cluster_map.nodes]
-    if not numbers or len(numbers) > NODES_MAX:
-        raise MapFileError(f"the map must have from 1 to {NODES_MAX} nodes, not {len(numbers)}")
+    members = [node for node in cluster_map.nodes if node.state != cluster_pb2.NODE_STATE_REMOVED]
+    if not numbers or len(members) > NODES_MAX:
+        raise MapFileError(f"the map must have from 1 to {NODES_MAX} nodes, not {len(members)}")
     if numbers != sorted(set(numbers)) or 0 in numbers:
         raise MapFileError("the node numbers must be positive, unique and ascending")
-    members = [node for node in cluster_map.nodes if node.state != cluster_pb2.NODE_STATE_REMOVED]
     for name in ("name", "address"):
         values = [getattr(node, name) for node in members]
         if len(set(values)) != len(values):

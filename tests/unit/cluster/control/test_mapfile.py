@@ -47,6 +47,16 @@ def test_a_file_is_read_as_it_was_written(tmp_path: Path) -> None:
     assert [path.name for path in tmp_path.iterdir()] == ["map.json"]
 
 
+def test_removed_nodes_do_not_use_up_the_limit_of_nodes() -> None:
+    """The meta group admits a node then, and no process could load the map that lists it."""
+    cluster_map = mapfile.make(_build_nodes(3), 1)
+    cluster_map.nodes.extend(_build_nodes(mapfile.NODES_MAX + 1)[3:])
+    with pytest.raises(MapFileError, match="from 1 to 4096 nodes, not 4097"):
+        mapfile.check(cluster_map)
+    cluster_map.nodes[-1].state = cluster_pb2.NODE_STATE_REMOVED
+    mapfile.check(cluster_map)
+
+
 def test_each_cluster_has_its_own_id() -> None:
     """Each new map gets a different cluster ID."""
     assert (

@@ -6,6 +6,7 @@ import math
 import random
 import statistics
 from collections import Counter, defaultdict
+from types import SimpleNamespace
 
 import pytest
 
@@ -383,6 +384,30 @@ def test_the_records_of_callers_and_accounts_are_bounded():
     assert len(ledger.totals) == usage.CALLERS_MAX + 1
     assert ledger.totals["steady"].calls == 5_000
     assert sum(each.calls for each in ledger.totals.values()) == 10_000
+
+
+def test_callers_that_are_long_gone_leave_the_metrics(monkeypatch):
+    clock = SimpleNamespace(now_s=0.0, monotonic=lambda: clock.now_s)
+    monkeypatch.setattr(usage, "time", clock)
+    ledger = usage.UsageLedger()
+    queue = FairQueue(now=lambda: 0.0, usage=ledger)
+
+    def call(name):
+        return queue.admit(name, name, "account", 1, 0)
+
+    def count_calls():
+        return {each.name: each.calls for each in ledger.list_totals()}
+
+    call("yearly").release()
+    stream = call("stream")
+    for day in range(2 * usage.CALLERS_MAX):
+        clock.now_s += usage.CALLER_IDLE_MAX_S
+        call("daily").release()
+        call(f"job-{day}").release()
+    assert count_calls() == {"stream": 0, "daily": 512, "job-510": 1, "job-511": 1}
+    stream.release()
+    call("yearly").release()
+    assert count_calls()["yearly"] == 2
 
 
 def test_the_log_names_who_is_refused(monkeypatch, caplog):
