@@ -16,7 +16,6 @@ import sys
 import time
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager
-from functools import partial
 from pathlib import Path
 from statistics import median
 from typing import NamedTuple
@@ -24,17 +23,21 @@ from typing import NamedTuple
 import psutil  # type: ignore[import-untyped]
 
 from bench import figures, harness, pairing
+from mailraft.client.ids import RequestIdGenerator
 from mailraft.cluster.local.cluster import LocalCluster
-from mailraft.wire.errors import OverloadedError
+from mailraft.wire.errors import CommitUnknownError, OverloadedError
 
 LIVE_ACCOUNTS = [f"user-{number}@example.org" for number in range(20)]
 MESSAGE = b"Subject: hello\r\n\r\n" + b"a line of text\r\n" * 100
 CHURN_TASKS = 200
 OVERLOAD_PAUSE_S = 1.0
+PROGRESS_ACCOUNTS = 25_000
 LISTS = 9
 DEADLINE_S = 60.0
 RATIO_AIM = 1.5
 HEADS = ("cluster", "longest delivery ms", "`account list` ms", "its call ms")
+
+_request_ids = RequestIdGenerator()
 
 
 class Delays(NamedTuple):
@@ -58,11 +61,12 @@ def suspend(cluster: LocalCluster) -> Iterator[None]:
             process.resume()
 
 
-async def repeat_while_overloaded(call: Callable[[], Awaitable[object]]) -> None:
+async def repeat_while_overloaded(call: Callable[..., Awaitable[object]], account: str) -> None:
+    request_id = _request_ids.next()
     while True:
         try:
-            await call()
-        except OverloadedError:
+            await call(account, request_id=request_id)
+        except (OverloadedError, CommitUnknownError):
             await asyncio.sleep(OVERLOAD_PAUSE_S)
         else:
             return
@@ -70,13 +74,16 @@ async def repeat_while_overloaded(call: Callable[[], Awaitable[object]]) -> None
 
 async def populate(cluster: LocalCluster, deleted_accounts: int) -> None:
     numbers = iter(range(deleted_accounts))
+    start_s = time.monotonic()
     async with cluster.client(deadline_s=DEADLINE_S) as client:
 
         async def churn() -> None:
             for number in numbers:
                 account = f"ticket-{number}@example.org"
-                await repeat_while_overloaded(partial(client.create_account, account))
-                await repeat_while_overloaded(partial(client.delete_account, account))
+                await repeat_while_overloaded(client.create_account, account)
+                await repeat_while_overloaded(client.delete_account, account)
+                if number and not number % PROGRESS_ACCOUNTS:
+                    print(f"{number:,} accounts in {time.monotonic() - start_s:.0f} s", flush=True)
 
         for account in LIVE_ACCOUNTS:
             await client.create_account(account)
