@@ -9,7 +9,9 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import asdict, dataclass, field, replace
+from functools import partial
 from typing import Final, NamedTuple
 
 from mailraft.accounts.administration.authority import AdminAuthority
@@ -17,13 +19,17 @@ from mailraft.accounts.logins.web_documents import ADMIN_DOCUMENT, PREFIX
 from mailraft.accounts.retry import write_once
 from mailraft.accounts.shares.names import TEAM_ATTRIBUTE
 from mailraft.client import Consistency, PutDocument, errors
+from mailraft.common.concurrency import run_concurrently
 from mailraft.common.errors import ClusterError, SettingsError
+from mailraft.v1 import document_pb2
 from mailraft.web.records.key import hash_secret
 from mailraft.web.records.second_factor import SecondFactor
 from mailraft.web.records.store import WebRecordNotFoundError, WebRecordStore
 from mailraft.wire.name_search import WEB_ACCOUNT, is_hidden
 
 ADMINS_MAX: Final = 1_000
+# `admin list` reminds the operator for this long to add a renamed admin again.
+FORMER_ADMIN_LISTED_MS: Final = 30 * 86_400_000
 _CONCURRENT_READS: Final = 16
 POINTERS_PREFIX: Final = f"{PREFIX}admins/"
 
@@ -101,7 +107,7 @@ class AdminRecords:
         account = await self._client.get_account(account_id, consistency=Consistency.LINEARIZABLE)
         if is_hidden(account_id) or TEAM_ATTRIBUTE in account.attributes:
             raise SettingsError(f"{account_id} cannot be an admin, because it is not a user")
-        if len({account_id, *await self.list_names()}) > ADMINS_MAX:
+        if len({account_id, *await self._retire_pointers(dry_run=dry_run)}) > ADMINS_MAX:
             raise ClusterError(f"a cluster can have at most {ADMINS_MAX:,} admins")
         # A record that is not authentic is replaced too.
         document = await self._records.get_document(account_id, ADMIN_DOCUMENT)
@@ -149,6 +155,38 @@ class AdminRecords:
     async def save_identity(self, admin: AdminRecord, identity: ProviderIdentity | None) -> None:
         """Link an admin to an identity or to none, unless the record has changed since its read."""
         await self._write(replace(admin, identity=identity))
+
+    async def _retire_pointers(self, *, dry_run: bool) -> Sequence[str]:
+        """Let the pointers to accounts that no longer exist expire, and return the other names."""
+        pointers = await self._records.list_documents(WEB_ACCOUNT, POINTERS_PREFIX)
+        names = []
+
+        async def check(pointer: document_pb2.Document) -> None:
+            name = pointer.content.decode(errors="replace")
+            if not await self._is_gone(name):
+                names.append(name)
+            elif not dry_run:
+                await self._let_expire(pointer)
+
+        checks = (partial(check, each) for each in pointers if not each.expire_time_ms)
+        await run_concurrently(checks, _CONCURRENT_READS)
+        return names
+
+    async def _is_gone(self, account_id: str) -> bool:
+        try:
+            await self._client.get_account(account_id, consistency=Consistency.LINEARIZABLE)
+        except errors.MailraftError as error:
+            # The shard of one admin must not keep others from being added.
+            return isinstance(error, errors.AccountNotFoundError)
+        return False
+
+    async def _let_expire(self, pointer: document_pb2.Document) -> None:
+        end_ms = self._records.now_ms() + FORMER_ADMIN_LISTED_MS
+        change = PutDocument(
+            pointer.name, pointer.content, expire_time_ms=end_ms, if_etag=pointer.etag
+        )
+        with suppress(errors.EtagMismatchError):  # A namesake has just become an admin.
+            await write_once(self._client.write_documents, WEB_ACCOUNT, [change])
 
     async def _write(self, admin: AdminRecord) -> None:
         value = {

@@ -15,6 +15,7 @@ from mailraft.client import PutDocument, errors
 from mailraft.common.errors import ClusterError
 from mailraft.gateway.auth.authenticator import Accepted, Authenticator
 from mailraft.gateway.auth.logins import LoginOptions
+from mailraft.web.records.admins import POINTERS_PREFIX
 from mailraft.web.records.links import create_login_link, revoke_login_links
 from mailraft.web.records.second_factor import FAILURES_MAX, SecondFactor, generate_code
 from mailraft.wire.name_search import WEB_ACCOUNT
@@ -35,6 +36,35 @@ async def test_codes_follow_rfc_6238():
     times_ms = [1_111_111_109_000 + step * 30_000 for step in range(-2, 3)]
     assert [bool(factor.accept("081 804", e)) for e in times_ms] == [False, True, True, True, False]
     assert not any(factor.accept(each, 59_000) for each in ("", "é", "28708"))
+
+
+async def test_deleted_admins_do_not_use_up_the_limit(site, name, monkeypatch):
+    """Their entries expire, unless a namesake becomes an admin."""
+    records, client = site.services.admins, site.services.admins._client
+    former, returning = f"former-{name}", f"returning-{name}"
+
+    async def list_expiring():
+        pointers = client.list_documents(WEB_ACCOUNT, POINTERS_PREFIX, with_content=True)
+        names = {each.content.decode() async for each in pointers if each.expire_time_ms}
+        return names & {former, returning, name}
+
+    for each in (former, returning):
+        await client.create_account(each)
+        await records.set(each, GLOBAL_AUTHORITY)
+    count = len(await records._retire_pointers(dry_run=True))
+    monkeypatch.setattr("mailraft.web.records.admins.ADMINS_MAX", count)
+    await client.create_account(name)
+    with pytest.raises(ClusterError, match="at most"):
+        await records.set(name, GLOBAL_AUTHORITY)
+    for each in (former, returning):
+        await client.delete_account(each, force=True)
+    await records.set(name, GLOBAL_AUTHORITY, dry_run=True)
+    assert await list_expiring() == set()
+    await records.set(name, GLOBAL_AUTHORITY)
+    assert await list_expiring() == {former, returning}
+    await client.create_account(returning)
+    await records.set(returning, GLOBAL_AUTHORITY)
+    assert await list_expiring() == {former}
 
 
 async def test_enrolment(site, name):
