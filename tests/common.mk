@@ -11,6 +11,7 @@ SCRIPTS ?= 2000
 MAILS ?= 5000
 NOTIFICATIONS ?= 10000
 ACCOUNTS ?= 2000
+YEARS ?= 5
 PAIRS ?= 10000
 
 IN_PROCESS_TESTS := tests/unit tests/contract tests/sim tests/golden

@@ -239,6 +239,16 @@ _TABLE = (
         ),
     ),
     Workload(
+        "ageing",
+        "tests.system.ageing.run",
+        "check that years of churn let nothing grow",
+        (
+            Option("years", 5, "the number of simulated years"),
+            Option("rounds", 3, "the number of rounds of churn in a quarter of a year"),
+            Option("output", "", "a file for all measures of all quarters, in JSON", str),
+        ),
+    ),
+    Workload(
         "long-links",
         "tests.system.long_links.run",
         "check a cluster across three regions with packet loss",

@@ -43,10 +43,17 @@ class S3Request(BaseHTTPRequestHandler):
     do_PUT = do_POST = do_DELETE = do_GET  # noqa: N815
 
     def _get(self, objects: dict[str, bytes]) -> None:
-        if self.key in objects:
-            self._respond(200, objects[self.key], compute_etag(objects[self.key]))
-        else:
+        content = objects.get(self.key)
+        bounds = re.fullmatch(r"bytes=(\d+)-(\d+)", self.headers.get("Range", ""))
+        if content is None:
             self._fail(404, "NoSuchKey")
+        elif bounds and self.server.serves_ranges:
+            start = int(bounds[1])
+            part = content[start : int(bounds[2]) + 1]
+            extent = f"bytes {start}-{start + len(part) - 1}/{len(content)}"
+            self._respond(206, part, compute_etag(content), extent)
+        else:
+            self._respond(200, content, compute_etag(content))
 
     def _put(self, objects: dict[str, bytes]) -> None:
         etag = compute_etag(objects[self.key]) if self.key in objects else ""
@@ -87,8 +94,10 @@ class S3Request(BaseHTTPRequestHandler):
         error = f"<Error><Code>{code}</Code><Message>{message}</Message></Error>"
         self._respond(status, error.encode() if code else b"page not found")
 
-    def _respond(self, status: int, body: bytes, etag: str = '""') -> None:
+    def _respond(self, status: int, body: bytes, etag: str = '""', extent: str = "") -> None:
         self.send_response(status)
+        if extent:
+            self.send_header("Content-Range", extent)
         self.send_header("ETag", etag)
         self.send_header("Last-Modified", self.date_time_string())
         self.send_header("Content-Length", str(len(body)))
@@ -109,6 +118,7 @@ class ScriptedS3Server(ThreadingHTTPServer):
     def __init__(self) -> None:
         super().__init__(("127.0.0.1", 0), S3Request)
         self.objects: dict[str, bytes] = {}
+        self.serves_ranges = False
         self.requests: list[S3Request] = []
         self.intercept: Callable[[S3Request], tuple | None] = lambda _: None
         self.format_condition: Callable[[str], str] = lambda etag: etag
