@@ -79,8 +79,8 @@ def _format_ids(ids: list[str]) -> str:
 
 def _iter_lines(alarm_id: str, record: AlarmRecord) -> Iterator[str]:
     severity = "critical" if record.is_critical else "warning"
-    since = time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(record.begin_ms // 1000))
-    yield f"{_choose_label(record)}: {alarm_id} ({severity}, since {since})"
+    first_seen = time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(record.begin_ms // 1000))
+    yield f"{_choose_label(record)}: {alarm_id} ({severity}, first seen {first_seen})"
     yield _indent(record.message)
     if not record.has_ended:
         runbook = find_runbook(alarm_id)

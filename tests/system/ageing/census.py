@@ -13,7 +13,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 import psutil
-from rocksdict import AccessType, Options, Rdict
+from rocksdict import AccessType, Options, Rdict  # noqa: TID251
 from tests.system.ageing.aged_site import AgedProcess, AgedSite
 
 from mailraft.cluster.ops.metrics import fetch_page

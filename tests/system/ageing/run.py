@@ -13,8 +13,6 @@ from __future__ import annotations
 
 import asyncio
 import json
-import os
-from argparse import Namespace
 from collections.abc import Sequence
 from fnmatch import fnmatchcase
 from pathlib import Path
@@ -26,8 +24,6 @@ from tests.system.ageing.census import take_census
 from tests.system.ageing.churn import Churn, format_tag
 from tests.system.ageing.traces import find_traces
 
-from mailraft.wire.feature_levels import OPEN_LEVEL_VARIABLE
-
 QUARTER_DAYS = 365 / 4
 # The user whose traces are searched for is deleted at the end of this quarter, counted from 0.
 DELETION_QUARTER = 1
@@ -35,11 +31,6 @@ DELETION_QUARTER = 1
 LOGS = ("logs/*.log", "*/audit.jsonl")
 DELETION_LOG = "*/audit.jsonl.deletions-*"
 DELETION_LOG_QUARTERS = 5  # It keeps a record for 400 days.
-
-
-def prepare(_options: Namespace) -> None:
-    """Give the cluster the formats of the next release."""
-    os.environ.setdefault(OPEN_LEVEL_VARIABLE, "1")
 
 
 async def run(trial: Trial) -> None:
@@ -66,10 +57,14 @@ async def run(trial: Trial) -> None:
                 age = quarter - DELETION_QUARTER
                 await _check_erasure(trial, site, format_tag(rounds - 1), age)
             print(f"quarter {quarter + 1} of {quarters} has ended", flush=True)
-            if trial.options.output:
-                Path(trial.options.output).write_text(json.dumps(censuses, indent=1), "ascii")
+            _save(censuses, trial.options.output)
         _check_coverage(trial, churn, censuses[-1])
     _check_growth(trial, censuses)
+
+
+def _save(censuses: Sequence[growth.Census], path: str) -> None:
+    if path:
+        Path(path).write_text(json.dumps(censuses, indent=1), "ascii")
 
 
 async def _check_search(trial: Trial, site: AgedSite, tag: str) -> None:

@@ -1,0 +1,34 @@
+"""Tests of the rules by which the ageing suite tells growth from fluctuation."""
+
+import pytest
+from tests.system.ageing import growth
+from tests.system.ageing.census import classify_path
+
+QUARTERS = range(20)
+
+
+@pytest.mark.parametrize(
+    ("measure", "values", "grows"),
+    [
+        ("rows document/web", [6 + 2 * each for each in QUARTERS], True),
+        ("rows new-in-the-second-year", [max(0, each - 7) for each in QUARTERS], True),
+        ("resident bytes n1", [(200 + 5 * each) * growth.MIB for each in QUARTERS], True),
+        ("files deletion-log", [min(each, 5) for each in QUARTERS], False),
+        ("rows log", [100 * (1 + each % 3) for each in QUARTERS], False),
+        ("bytes of rows log", [100] * 19 + [10_000], False),
+    ],
+)
+def test_only_lasting_growth_counts(measure, values, grows):
+    censuses = [{measure: each} if each else {} for each in values]
+    assert growth.list_growing(censuses) == ([measure] if grows else [])
+
+
+def test_an_exception_covers_the_bytes_of_its_kind_only():
+    assert growth.find_exception("bytes of rows shard/0x1a")
+    assert not growth.find_exception("rows shard/0x1b")
+    assert not growth.find_exception("files backup/chunks/#/#")
+
+
+def test_paths_that_differ_in_their_ids_have_one_kind():
+    assert classify_path("chunks/ab/ab12cd") == classify_path("chunks/07/07f3e9") == "chunks/#/#"
+    assert classify_path("data/db/000123.sst") == "data/db/#.sst"
