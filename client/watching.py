@@ -270,6 +270,7 @@ class AccountWatchProgress(_StreamBackoff):
                     self.broken = True
                     self._failures += 1
                     return False
+                self._started.discard(account_id)
                 self._list._interrupted.discard(account_id)
                 return self.accounts.pop(account_id, None) is not None
             case _:

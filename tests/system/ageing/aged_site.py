@@ -18,6 +18,7 @@ from pathlib import Path
 from unittest.mock import patch
 
 import aiohttp
+import psutil
 import pytest
 import typer.testing
 from tests.system.ageing.simulated_time import DAY_S, TASK_INTERVAL_MAX_S, SimulatedClock
@@ -56,6 +57,12 @@ class AgedProcess(ChildProcess):
         starter = (sys.executable, "-P", "-m", "tests.system.ageing.start")
         files = (str(clock.path), str(self._report))
         self._command = ("env", search_path, *starter, *files, *arguments)
+
+    async def measure_trimmed_bytes(self) -> int:
+        """Let malloc return its free memory to the kernel, and return the resident size then."""
+        os.kill(self.pid, signal.SIGUSR1)
+        await self.measure_heap()  # The process handles the signals in this order.
+        return psutil.Process(self.pid).memory_info().rss
 
     async def measure_heap(self) -> dict[str, int]:
         """Return the result of `start.measure_heap` in the process."""
@@ -101,9 +108,7 @@ class AgedSite:
     push_service: ScriptedPushService
     mail: AsyncClient
     http: aiohttp.ClientSession
-    # The commands share a process, which saves their imports. It cannot be this one, because gRPC
-    # supports only one event loop at a time.
-    commands: Executor
+    _commands: Executor | None = None
 
     def list_lasting_processes(self) -> list[AgedProcess]:
         """Return the processes that are never restarted. Only the other nodes are replaced."""
@@ -112,7 +117,18 @@ class AgedSite:
 
     async def run(self, line: str, stdin: str = "") -> str:
         """Run a command line and return its output. Raises CommandError."""
-        return await asyncio.wrap_future(self.commands.submit(_run_command, line, stdin))
+        # The commands share a process, which saves their imports. It cannot be this one, because
+        # gRPC supports only one event loop at a time.
+        if self._commands is None:
+            spawning = multiprocessing.get_context("spawn")
+            self._commands = ProcessPoolExecutor(1, spawning, _prepare_commands, (self.clock.path,))
+        return await asyncio.wrap_future(self._commands.submit(_run_command, line, stdin))
+
+    def end_commands(self) -> None:
+        """End the process of the commands, and with it the connections that they have left open."""
+        if self._commands is not None:
+            self._commands.shutdown()
+            self._commands = None
 
     async def pass_days(self, days: float) -> None:
         """Let time pass in steps, after each of which the periodic tasks have their turn."""
@@ -156,11 +172,9 @@ async def run_site(directory: Path) -> AsyncIterator[AgedSite]:
         stack.callback(backup.terminate)
         mail = await stack.enter_async_context(cluster.client(deadline_s=DEADLINE_S / 2))
         http = await stack.enter_async_context(aiohttp.ClientSession())
-        spawning = multiprocessing.get_context("spawn")
-        commands = ProcessPoolExecutor(1, spawning, _prepare_commands, (clock.path,))
-        stack.enter_context(commands)
-        outside_services = (bucket, relay, push_service)
-        yield AgedSite(clock, cluster, backup, store, *outside_services, mail, http, commands)
+        site = AgedSite(clock, cluster, backup, store, bucket, relay, push_service, mail, http)
+        stack.callback(site.end_commands)
+        yield site
 
 
 def _choose_options(relay: ScriptedRelay) -> LocalOptions:

@@ -6,19 +6,24 @@ No list of kinds exists, so the census also covers data that a later release add
 from __future__ import annotations
 
 import asyncio
+import json
 import re
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import contextmanager
+from datetime import datetime
 from pathlib import Path
 
 import psutil
 from rocksdict import AccessType, Options, Rdict  # noqa: TID251
 from tests.system.ageing.aged_site import AgedProcess, AgedSite
+from tests.system.ageing.simulated_time import DAY_S
 
 from mailraft.cluster.ops.metrics import fetch_page
+from mailraft.node.common.interfaces import META_GROUP
 from mailraft.node.engine import keys
 
+DELETION_LOG = "audit.jsonl.deletions-*"
 _DOCUMENT_FAMILIES = (keys._DOCUMENT, keys._DOCUMENT_CONTENT)
 # A word with a digit, or a hexadecimal number that happens to have none. RocksDB's directory is db.
 _ID = re.compile(r"[A-Za-z]*[0-9][0-9A-Za-z]*|(?<!data/)\b[a-f]{2,}\b")
@@ -63,6 +68,8 @@ def classify_row(family: str, key: bytes) -> str:
     """Return the kind of a row, with the number that its family has in `keys`."""
     if family == keys.META:
         return f"meta/{key[:4].decode('ascii', 'replace')}"
+    if family == keys.LOG and key.startswith(keys.U32.pack(META_GROUP)):
+        return "log-of-meta-group"
     if family != keys.STATE:
         return family
     key = key[keys.STATE_PREFIX_BYTES :]
@@ -93,6 +100,14 @@ def _add(census: Counter[str], unit: str, kind: str, size_bytes: int) -> None:
     census[f"bytes of {unit} {kind}"] += size_bytes
 
 
+def _measure_deletion_log_days(site: AgedSite) -> int:
+    """Return the age of the oldest record. The size depends on how many shards the node leads."""
+    paths = (site.cluster.folder / "n1").glob(f"{DELETION_LOG}/*.jsonl")
+    first_lines = filter(None, (each.read_text().partition("\n")[0] for each in paths))
+    times = [datetime.fromisoformat(json.loads(each)["time"]) for each in first_lines]
+    return round((site.clock.time() - min(times).timestamp()) / DAY_S) if times else 0
+
+
 def _measure_storage(site: AgedSite) -> Counter[str]:
     census: Counter[str] = Counter()
     for process in site.list_lasting_processes():
@@ -103,6 +118,7 @@ def _measure_storage(site: AgedSite) -> Counter[str]:
             if process.name == "n1":
                 for family, key, value in read_rows(site.cluster.data_folder(1)):
                     _add(census, "rows", classify_row(family, key), len(key) + len(value))
+    census["days n1/deletion-log"] = _measure_deletion_log_days(site)
     for name, content in list(site.bucket.objects.items()):
         _add(census, "files", f"bucket/{classify_path(name)}", len(content))
     return census
@@ -128,6 +144,7 @@ async def _measure_process(site: AgedSite, process: AgedProcess) -> Counter[str]
 
 async def take_census(site: AgedSite) -> Counter[str]:
     """Return the value of each measure. A name consists of a unit and a kind."""
+    await asyncio.to_thread(site.end_commands)
     census = await asyncio.to_thread(_measure_storage, site)
     for process in site.list_lasting_processes():
         census.update(await _measure_process(site, process))

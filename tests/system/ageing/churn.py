@@ -29,7 +29,7 @@ from waiting import wait_until
 DOMAIN = "example.org"
 ANNA = f"anna@{DOMAIN}"  # She stays for all the years.
 STAFF = f"staff@{DOMAIN}"
-BODY_BYTES = 3_000
+BODY_BYTES = 20_000
 SERVICE_ACCOUNTS = 3
 CERTIFICATE_DAYS = 90
 SCRIPT = """require ["vacation", "copy", "duplicate"];
@@ -93,7 +93,7 @@ class Churn:
         await run(f"account delete new@{domain} --yes")
         await run(f"token revoke token-{tag}")
         await run(f"domain remove {domain} --yes")
-        await self._revoke_certificate(f"service-{tag}")
+        await self._revoke_certificate(f"service-{number}")
 
     async def replace_node(self, *, is_lost: bool) -> None:
         """Replace the oldest node but the first, after a failure or in good order."""

@@ -16,6 +16,9 @@ EXCEPTIONS = {
     "rows shard/0x1a": "the manual lists the hash of a deleted account's name",
     "rows shard/0x11": "the manual lists removed nodes",
     "files n1/data/cluster-map.json": "the manual lists removed nodes",
+    "rows log-of-meta-group": "Raft compacts it at 20,000 entries",
+    "items n1/*.Journal._tail": "Raft compacts the log of the meta group at 20,000 entries",
+    "files n1/audit.jsonl.deletions-#/*": "the age of its oldest record is checked instead",
     "files */audit.jsonl": "logrotate rotates the audit log",
     "files backup/chunks/#": "there are at most 256 of these directories",
     "files backup/replaced/#": "there are at most 256 of these directories",
@@ -32,6 +35,7 @@ EXCEPTIONS = {
     "items n1/*._AccountWatchStream._request_tasks": "it has at most SUBSCRIBING_MAX entries",
     "items */*.PresentedCertificates._used_s": "it has at most CERTIFICATES_MAX entries",
     "items */wire.server.rate_limits.Caller*": "idle callers go at TRACKED_CALLERS_MAX",
+    "items */*._Bulkhead.baselines": "it has one entry for each method",
     "items */wire.fairness.fair_queue.FairQueue._callers": "idle callers go at TRACKED_MAX",
 }
 # By unit, the factor and the amount by which a level measure may exceed its early maximum.
@@ -41,9 +45,12 @@ TOLERANCES = {
     "series": (1.5, 32),  # A method or an error gains its series when it first occurs.
     "blocks": (1.05, 0),
     "malloc bytes": (1, 8 * MIB),
-    "resident bytes": (1, 32 * MIB),
+    "resident bytes": (1.5, 0),  # The malloc arena of each thread keeps what it has once needed.
 }
 DEFAULT_TOLERANCE = (1.25, 2)
+# These files contain the rows that may grow, as often as there are backups or old tables.
+COPIES_OF_ROWS = ("bytes of files n1/data/db/", "bytes of files backup/chunks/")
+COPIES_MAX = 4
 
 Census = Mapping[str, int]
 
@@ -65,10 +72,16 @@ def list_growing(censuses: Sequence[Census]) -> list[str]:
     """
     assert len(censuses) >= QUARTERS_MIN
     late_start = (SETTLING_QUARTERS + len(censuses)) // 2
+    sizes = censuses[late_start].items()
+    lasting_bytes = sum(
+        size for name, size in sizes if name.startswith("bytes of rows") and find_exception(name)
+    )
     growing = []
     for measure in sorted(set().union(*censuses)):
         tolerances = (each for unit, each in TOLERANCES.items() if measure.startswith(unit))
         factor, amount = next(tolerances, DEFAULT_TOLERANCE)
+        if measure.startswith(COPIES_OF_ROWS):
+            amount += COPIES_MAX * lasting_bytes
         values = _list_values(censuses, measure)
         if min(values[late_start:]) > factor * max(values[:SETTLING_QUARTERS]) + amount:
             growing.append(measure)

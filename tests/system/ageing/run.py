@@ -20,16 +20,15 @@ from pathlib import Path
 from tests.driver.trial import Trial
 from tests.system.ageing import growth
 from tests.system.ageing.aged_site import AgedSite, run_site
-from tests.system.ageing.census import take_census
+from tests.system.ageing.census import DELETION_LOG, take_census
 from tests.system.ageing.churn import Churn, format_tag
 from tests.system.ageing.traces import find_traces
 
 QUARTER_DAYS = 365 / 4
 # The user whose traces are searched for is deleted at the end of this quarter, counted from 0.
 DELETION_QUARTER = 1
-# These have their own retention (docs/reference/guarantee-details.md).
-LOGS = ("logs/*.log", "*/audit.jsonl")
-DELETION_LOG = "*/audit.jsonl.deletions-*"
+# docs/reference/guarantee-details.md lists these places.
+LASTING_PLACES = ("logs/*.log", "*/audit.jsonl", "*/data/db/MANIFEST-#")
 DELETION_LOG_QUARTERS = 5  # It keeps a record for 400 days.
 
 
@@ -59,6 +58,9 @@ async def run(trial: Trial) -> None:
             print(f"quarter {quarter + 1} of {quarters} has ended", flush=True)
             _save(censuses, trial.options.output)
         _check_coverage(trial, churn, censuses[-1])
+        for process in site.list_lasting_processes():
+            size_bytes = await process.measure_trimmed_bytes()
+            trial.counts[f"resident bytes of {process.name} after malloc_trim"] = size_bytes
     _check_growth(trial, censuses)
 
 
@@ -78,7 +80,9 @@ async def _check_search(trial: Trial, site: AgedSite, tag: str) -> None:
 async def _check_erasure(trial: Trial, site: AgedSite, tag: str, quarters: int) -> None:
     places = sorted(await asyncio.to_thread(find_traces, site, tag))
     print(f"{3 * quarters} months after a deletion, its traces are in: {', '.join(places)}")
-    allowed = (*LOGS, DELETION_LOG) if quarters < DELETION_LOG_QUARTERS else LOGS
+    allowed = list(LASTING_PLACES)
+    if quarters < DELETION_LOG_QUARTERS:
+        allowed.append(f"*/{DELETION_LOG}")
     for place in places:
         if not any(fnmatchcase(place, each) for each in allowed):
             trial.fail(f"{place} has a trace of what was deleted {3 * quarters} months earlier")
