@@ -404,8 +404,9 @@ def test_watch_progress_tracks_states_and_backoff() -> None:
     assert progress.broken
     assert [each.subscribe.since_state for each in progress.build_initial_requests()] == ["s2", ""]
     assert not progress.process(change_pb2.WatchResponse(account_id="a", change=subscribed))
+    assert progress.process(change_pb2.WatchResponse(account_id="b", change=subscribed))
     assert progress.process(_make_end_event("b", errors.StateTooOldError()))
-    assert list(progress.accounts) == ["a"]
+    assert list(progress.accounts) == list(progress._started) == ["a"]
     pauses = []
     for _ in range(20):
         progress.record_failure(errors.UnavailableError())
