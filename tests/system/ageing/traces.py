@@ -31,7 +31,9 @@ def _search_files(directory: Path, marker: bytes) -> Iterator[str]:
     for path, size_bytes in iter_files(directory):
         content = (directory / path).read_bytes() if size_bytes else b""
         if _contains(bytes(path) + content, marker):
-            yield classify_path(path)
+            # The parity of a small manifest is a copy of it.
+            manifest = path.with_name(path.name.replace("parity-", "MANIFEST-"))
+            yield classify_path(manifest if (directory / manifest).exists() else path)
 
 
 def find_traces(site: AgedSite, tag: str) -> set[str]:
