@@ -101,7 +101,30 @@ class EncryptionInspector:
             return EncryptionStatus(
                 False, f"the disks of this {mount.type} file system are unknown"
             )
-        return self._inspect_device(device)
+        status = self._inspect_device(device)
+        if status.is_encrypted and mount.type in ("ext3", "ext4"):
+            return _require_all([status, *self._inspect_journals(mount, device.resolve().name)])
+        return status
+
+    def _inspect_journals(self, mount: Mount, name: str) -> list[EncryptionStatus]:
+        """Judge the other devices to which ext4 on the device `name` may write file contents."""
+        # The mount table omits the options that are defaults in the superblock.
+        options = read_attribute(self._root / "proc/fs/ext4" / name / "options").split()
+        if "data=journal" not in options and mount.options.get("data") != "journal":
+            return []
+        # An internal journal is listed as DEVICE-INODE, and an external one as its own device.
+        journals = sorted(each.name for each in self._root.glob("proc/fs/jbd2/*"))
+        if any(re.fullmatch(rf"{re.escape(name)}-\d+", each) for each in journals):
+            return []
+        # The kernel does not tell to which file system an external journal belongs.
+        devices = (self._root / "sys/class/block" / each for each in journals)
+        statuses = [self._inspect_device(each) for each in devices if file_status.exists(each)]
+        if not statuses:
+            return [EncryptionStatus(False, f"the journal of /dev/{name} is on an unknown device")]
+        return [
+            EncryptionStatus(each.is_encrypted, f"for its external journal, {each.reason}")
+            for each in statuses
+        ]
 
     def _inspect_backing_path(self, path: Path) -> EncryptionStatus:
         """Judge a path that the kernel has named, possibly for another mount namespace."""

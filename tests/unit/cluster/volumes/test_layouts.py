@@ -98,6 +98,29 @@ def test_a_null_cipher_in_use_calls_for_the_survey(layout):
     assert "a null cipher is in use" in refuse()
 
 
+@pytest.mark.parametrize(
+    ("mode", "journals", "problem"),
+    [
+        ("journal", ["dm-0-8", "sda1"], ""),
+        ("journal", ["dm-1", "sda1-8"], ""),
+        ("ordered", ["sda1"], ""),
+        ("journal", ["dm-1", "sda1"], "for its external journal, /dev/sda is written without"),
+        ("journal", ["sda1-8"], "is on an unknown device"),
+    ],
+)
+def test_an_external_journal_with_file_contents_counts(layout, mode, journals, problem):
+    """With data=journal, ext4 also writes the mail to the device of its journal."""
+    layout.add_luks("dm-1", "journal")
+    layout.mount(VOLUME, "dm-0")
+    layout.write("proc/fs/ext4/dm-0/options", f"rw\ndata={mode}")
+    for each in journals:
+        layout.write(f"proc/fs/jbd2/{each}/info", "")
+    if problem:
+        assert problem in refuse()
+    else:
+        assert "dm-crypt encrypts /dev/mapper/mail" in inspect()
+
+
 def test_btrfs_is_judged_by_all_its_devices(layout):
     """The mount table names one device, and gives an anonymous device number."""
     layout.mount(VOLUME, "/dev/mapper/mail", "btrfs", root="/@mail")
