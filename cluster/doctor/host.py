@@ -22,7 +22,15 @@ from mailraft.cluster.process.settings import (
     RouterSettings,
     WebSettings,
 )
-from mailraft.cluster.setup.installer.paths import USER, WEB_USER
+from mailraft.cluster.setup.installer.errors import InstallError
+from mailraft.cluster.setup.installer.host import Host
+from mailraft.cluster.setup.installer.paths import (
+    SETTINGS_DIRECTORY,
+    UNIT_DIRECTORY,
+    USER,
+    WEB_USER,
+)
+from mailraft.cluster.setup.installer.state import State
 from mailraft.wire.credentials import SECRET_CERTIFICATE_FILE, AnyCredentials, Credentials, Insecure
 
 SettingsT = TypeVar("SettingsT", bound=ProcessSettings, covariant=True)  # noqa: PLC0105
@@ -100,6 +108,8 @@ class DiagnosedHost:
     domains: list[str] = field(default_factory=list)  # These replace the gateway's in DNS checks.
     stored_domains: DomainTable | None = None  # The first check that needs them reads them.
     domains_failure: str = ""
+    # The installer has not started these processes, because it was run with --storage-only.
+    postponed_files: list[ProcessFile] = field(default_factory=list)
 
     def get_user(self, file: ProcessFile) -> str:
         """Return the name of the user that runs a process."""
@@ -153,7 +163,10 @@ def discover_host(directory: Path, user: str, postfix_directory: Path | None) ->
             _DIRECTORY_HINT,
         )
     files.sort(key=lambda file: list(_KINDS).index(file.kind))
+    postponed = _list_postponed(directory, files)
+    files = [each for each in files if each not in postponed]
     host = DiagnosedHost(directory, is_local_cluster, files, user, postfix_directory)
+    host.postponed_files = postponed
     for file in files:
         try:
             with use_environment(file):
@@ -161,6 +174,26 @@ def discover_host(directory: Path, user: str, postfix_directory: Path | None) ->
         except SettingsError as error:
             host.load_errors[file] = error
     return host
+
+
+def _list_postponed(directory: Path, files: list[ProcessFile]) -> list[ProcessFile]:
+    """Return the gateways and web processes of a host whose bundle has started only its nodes."""
+    if not directory.match(SETTINGS_DIRECTORY.lstrip("/")):
+        return []
+    system = Host(directory.parents[1])
+    try:
+        state = State.load(system)
+    except (OSError, InstallError):
+        return []
+    kinds = set(state.units.values())
+    if "node" not in kinds or "gateway" in kinds:
+        return []
+    enabled = system.path(f"{UNIT_DIRECTORY}/multi-user.target.wants")
+    return [
+        each
+        for each in files
+        if each.kind in ("gateway", "web") and not os.path.lexists(enabled / f"{each.unit}.service")
+    ]
 
 
 _DIRECTORY_HINT = "install this host's bundle, or name the directory of the settings with --dir"

@@ -17,6 +17,12 @@ from mailraft.cluster.process.settings import ProcessSettings
 def check_settings(host: DiagnosedHost) -> Iterator[Finding]:
     for file, error in host.load_errors.items():
         yield Finding.failed(file.name, error.message, error.hint or f"correct {file.path}")
+    if host.postponed_files:
+        yield Finding.warning(
+            ", ".join(each.name for each in host.postponed_files),
+            "this host serves no mail yet, because its bundle was installed with --storage-only",
+            "when the restore or the migration has finished, install it again without that option",
+        )
     users = {}
     can_switch = os.geteuid() == 0 and not host.is_local_cluster
     for name in sorted(set(map(host.get_user, host.files))) if can_switch else ():

@@ -26,6 +26,7 @@ from mailraft.cluster.control.topology.maps import ClusterMaps
 from mailraft.cluster.errors import ClusterError, ExitCode, ListenError, SettingsError
 from mailraft.cluster.ops.certs import authority
 from mailraft.cluster.process import logs
+from mailraft.cluster.process.listen_addresses import list_loopback_warnings
 from mailraft.cluster.process.mail_directories import enforce_encryption
 from mailraft.cluster.process.memory import apply_memory_budget, monitor_memory
 from mailraft.cluster.process.port_sharing import share_port
@@ -107,6 +108,8 @@ def run_node(settings: NodeSettings) -> int:
     enforce_encryption(settings)
     key = _configure_logs(settings, process="node", node=settings.node or settings.resolve_name())
     settings = apply_memory_budget(settings)
+    for warning in list_loopback_warnings(settings.listen_address):
+        log.warning(warning)
     from mailraft.node.common.interfaces import LogCorruptError
     from mailraft.node.engine.errors import EngineError
 

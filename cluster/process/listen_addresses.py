@@ -6,7 +6,7 @@ import ipaddress
 import socket
 from pathlib import Path
 
-from mailraft.cluster.control.topology.addresses import split_address
+from mailraft.cluster.control.topology.addresses import is_loopback, split_address
 
 ANY_IPV4, ANY = "0.0.0.0", "::"  # noqa: S104  # These are only compared.
 
@@ -23,6 +23,23 @@ def is_overlapping(first: str, second: str) -> bool:
         for one in resolve_host(first_host)
         for other in resolve_host(second_host)
     )
+
+
+def list_loopback_warnings(address: str) -> list[str]:
+    """Return a warning if a process listens on a host name that leads only to loopback.
+
+    Debian maps a host's own name to 127.0.1.1.
+    """
+    if is_loopback(address):  # The operator has asked for loopback.
+        return []
+    resolved = resolve_host(split_address(address)[0])
+    if not resolved or not all(ipaddress.ip_address(each).is_loopback for each in resolved):
+        return []
+    warning = (
+        f"no other machine can reach {address}, because that name has the loopback address "
+        f"{min(resolved)} here; correct its line in /etc/hosts, and restart the process"
+    )
+    return [warning]
 
 
 def _covers(listening: str, address: str) -> bool:

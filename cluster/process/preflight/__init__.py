@@ -20,6 +20,7 @@ from mailraft.cluster.control.topology.addresses import is_loopback, split_addre
 from mailraft.cluster.errors import ClusterError, SettingsError
 from mailraft.cluster.ops.certs import authority
 from mailraft.cluster.process import compose
+from mailraft.cluster.process.listen_addresses import list_loopback_warnings
 from mailraft.cluster.process.mail_directories import get_policy, list_mail_directories
 from mailraft.cluster.process.preflight import certificates, files, listeners
 from mailraft.cluster.process.settings import (
@@ -172,6 +173,8 @@ def collect_warnings(settings: ProcessSettings) -> list[str]:
                 "passwords or delete accounts): create a certificate with `mailraft certs "
                 "issue gateway --role gateway`"
             )
+    if isinstance(settings, NodeSettings):
+        warnings += list_loopback_warnings(settings.listen_address)
     if isinstance(settings, NodeSettings) and not settings.join:
         warnings += [
             f"{name} is ignored, because map_file describes the node"

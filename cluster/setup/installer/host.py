@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 import grp
 import http.client
+import ipaddress
 import os
 import pwd
 import shutil
@@ -131,6 +132,21 @@ class Host:
         except OSError:
             return False
         return True
+
+    def find_loopback_mapping(self, name: str) -> str:
+        """Return the loopback address of a host name that has no other address here, or "".
+
+        Debian maps a host's own name to 127.0.1.1. The result is also "" for an IP address and for
+        localhost, with which an operator asks for loopback.
+        """
+        try:
+            addresses = sorted(str(each[4][0]) for each in socket.getaddrinfo(name, 0))
+        except OSError:
+            return ""
+        if name in ("localhost", *addresses):
+            return ""
+        is_loopback = all(ipaddress.ip_address(each).is_loopback for each in addresses)
+        return addresses[0] if is_loopback else ""
 
     def is_port_in_use(self, address: str) -> bool:
         """Return whether another program keeps a server from listening on HOST:PORT."""

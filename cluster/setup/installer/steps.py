@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import tomllib
 from pathlib import PurePosixPath
+from typing import Any
 
 from . import program, services, system
 from .archive import Bundle
@@ -28,6 +29,7 @@ def install(run: Installation, bundle: Bundle) -> None:
     files = FilePlan(run, bundle)
     _check_data_directories(run, files)
     _check_no_second_cluster(run, files)
+    _check_name_is_reachable(run, files)
     postfix = PostfixPlan(run) if serves_mail else None
     _refuse_conflicts(files.conflicts + (postfix.conflicts if postfix else []))
     if postfix:
@@ -115,9 +117,7 @@ def _check_no_second_cluster(run: Installation, files: FilePlan) -> None:
     own = {each.node for each in run.manifest.services if each.node}
     try:
         cluster_map = json.loads(files.read(MAP_FILE) or b"{}")
-        members = {
-            each["id"] for each in cluster_map["nodes"] if each.get("state") != "NODE_STATE_REMOVED"
-        }
+        members = _list_members(cluster_map)
         voters = {
             each["node_id"]
             for each in cluster_map["meta"]["replicas"]
@@ -136,6 +136,30 @@ def _check_no_second_cluster(run: Installation, files: FilePlan) -> None:
             "mount its data, or run `mailraft setup` again and install the new bundle; if no other "
             "host has received replicas, create a new cluster and restore a backup",
         )
+
+
+def _check_name_is_reachable(run: Installation, files: FilePlan) -> None:
+    """Raise RefusedError if the other hosts could not reach the nodes, which listen on a name."""
+    name = run.manifest.address
+    address = run.host.find_loopback_mapping(name)
+    if not address:
+        return
+    problem = f"{name} has the loopback address {address} here, which no other machine can reach"
+    hint = f"remove {name} from the line for {address} in /etc/hosts, or give it its real address"
+    own = {each.node for each in run.manifest.services if each.node}
+    try:
+        members = _list_members(json.loads(files.read(MAP_FILE) or b"{}"))
+    except (ValueError, KeyError, TypeError):
+        members = own  # `mailraft config check` reports a damaged map.
+    if members - own:
+        raise RefusedError(problem, hint)
+    # A single host works if it is also the workstation.
+    run.note(f"{problem}; {hint}")
+
+
+def _list_members(cluster_map: dict[str, Any]) -> set[int]:
+    nodes = cluster_map["nodes"]
+    return {each["id"] for each in nodes if each.get("state") != "NODE_STATE_REMOVED"}
 
 
 def _parse_data_dir(content: bytes | None) -> str:

@@ -4,22 +4,26 @@ from __future__ import annotations
 
 import datetime as dt
 import os
+import shutil
 import socket
 import tempfile
 from collections.abc import Iterator
 from pathlib import Path
+from unittest import mock
 from unittest.mock import AsyncMock
 
 import pytest
 from typer.testing import CliRunner
 
-from doctor_host import InstalledHost
+from doctor_host import InstalledHost, run_doctor
 from mailraft.cluster.backup.stores.key_file import create_key_file
 from mailraft.cluster.cli import app
 from mailraft.cluster.control.topology.addresses import split_address
 from mailraft.cluster.doctor import clock, services
 from mailraft.cluster.local import ports
 from mailraft.cluster.ops.certs import authority
+from mailraft.cluster.setup.installer.host import Host
+from mailraft.cluster.setup.installer.state import State
 from mailraft.wire.server.access import Role
 
 
@@ -225,6 +229,42 @@ def test_unit_states(
     program.chmod(0o700)
     monkeypatch.setenv("PATH", str(tmp_path))
     host.run_doctor("units").expect(status, "mailraft-node@1", advice)
+
+
+def test_a_host_with_storage_only(host: InstalledHost) -> None:
+    """Nothing advises starting the gateway before the installer or the operator has done so."""
+    directory = host.root / "host/etc/mailraft"
+    shutil.copytree(host.directory, directory)
+    system = Host(host.root / "host")
+
+    def advises_start(*kinds: str) -> bool:
+        State(units={f"mailraft-{each}.service": each for each in kinds}).save(system)
+        report = run_doctor("--dir", directory, "--user=root", "--only=settings", "--only=ports")
+        is_advised = "systemctl start mailraft-gateway" in str(report)
+        assert ("--storage-only" in str(report.describe("warning"))) != is_advised
+        return is_advised
+
+    with mock.patch.object(Host, "set_permissions"):
+        assert not advises_start("node")
+        assert advises_start("node", "gateway")
+        assert advises_start()
+        system.link("/etc/systemd/system/multi-user.target.wants/mailraft-gateway.service", "unit")
+        assert advises_start("node")
+
+
+def test_a_node_on_a_name_with_a_loopback_address(
+    host: InstalledHost, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Debian's line for the host's own name is reported as the cause."""
+    _, port = split_address(host.values["node-1"]["listen_address"])
+    host.write_settings("node-1", listen_address=f"mail1.example.org:{port}")
+    resolve = socket.getaddrinfo
+    monkeypatch.setattr(
+        socket,
+        "getaddrinfo",
+        lambda _, *others, **options: resolve("127.0.1.1", *others, **options),
+    )
+    host.run_doctor("settings").expect("warning", "node-1", "127.0.1.1", "/etc/hosts")
 
 
 def test_an_unsynchronized_clock(host: InstalledHost, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import ast
 import itertools
+import json
 import os
 import subprocess
 import sys
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 
@@ -333,6 +335,36 @@ def test_an_unusable_certificate_is_rolled_back(host: SimulatedHost, tmp_path: P
     host.write(TLS_KEY, b"invalid", 0o600)
     with pytest.raises(RefusedError, match="is not valid"):
         install(host, bundle)
+
+
+@pytest.mark.parametrize("nodes", [[1], [1, 2]])
+@pytest.mark.parametrize(
+    ("name", "resolved", "is_hidden"),
+    [
+        ("mail1.example.org", ["127.0.1.1"], True),
+        ("mail1.example.org", ["127.0.1.1", "192.0.2.1"], False),
+        ("localhost", ["127.0.0.1"], False),
+        ("127.0.0.2", ["127.0.0.2"], False),
+    ],
+)
+def test_a_name_with_only_a_loopback_address(
+    tmp_path: Path, nodes: list[int], name: str, resolved: list[str], is_hidden: bool
+) -> None:
+    """The bundle is refused if other hosts must reach the name, and a single host gets a note."""
+    host = SimulatedHost(tmp_path / "host")
+    cluster_map = json.dumps({"nodes": [{"id": each} for each in nodes]})
+    bundle = _bundle(tmp_path, {"/etc/mailraft/map.json": cluster_map}, address=name)
+    answers = [(0, 0, 0, "", (each, 0)) for each in resolved]
+    with (
+        mock.patch.object(host, "has_address", return_value=True),
+        mock.patch("socket.getaddrinfo", return_value=answers),
+    ):
+        if is_hidden and nodes != [1]:
+            with pytest.raises(RefusedError, match=r"loopback address 127\.0\.1\.1"):
+                install(host, bundle)
+            assert host.restarts == []
+        else:
+            assert ("/etc/hosts" in str(install(host, bundle).notes)) == is_hidden
 
 
 def test_storage_only_leaves_the_mail_ports_alone(tmp_path: Path) -> None:
