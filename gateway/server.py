@@ -142,6 +142,7 @@ class GatewayOptions:
     grpc: GrpcOptions | None = None
     jmap: JmapOptions = field(default_factory=JmapOptions)
     is_outside_recipient: Callable[[str], bool] = lambda _: False  # SocketmapServer explains it.
+    fallback_postmaster: str = ""  # SocketmapServer explains it.
 
     def get_imap_options(self) -> ImapOptions:
         """Return the options of IMAP. Raises ValueError if they are given in both ways."""
@@ -338,6 +339,7 @@ class Gateway:
             admission=self._admission,
             has_external_users=any(each.knows_recipients for each in recipients.backends),
             is_outside_recipient=options.is_outside_recipient,
+            fallback_postmaster=options.fallback_postmaster,
         )
         self._outbox.sender_check.find_senders = partial(
             addresses.find_senders, list_delegates=list_delegates

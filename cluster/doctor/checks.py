@@ -19,6 +19,7 @@ from mailraft.cluster.doctor.name_service import check_dns
 from mailraft.cluster.doctor.packages import check_packages
 from mailraft.cluster.doctor.ports import check_ports
 from mailraft.cluster.doctor.postfix import check_postfix
+from mailraft.cluster.doctor.postmaster import check_postmaster
 from mailraft.cluster.doctor.processes import check_processes
 from mailraft.cluster.doctor.programs import ProgramError
 from mailraft.cluster.doctor.services import check_services
@@ -47,6 +48,7 @@ CHECKS: Mapping[str, Check] = {
     "jmap": check_jmap,
     "postfix": check_postfix,
     "domains": check_domains,
+    "postmaster": check_postmaster,
     "delivery": check_delivery,
     "dns": check_dns,
 }

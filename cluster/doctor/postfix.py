@@ -15,6 +15,7 @@ from mailraft.cluster.doctor.findings import Finding, Status
 from mailraft.cluster.doctor.host import DiagnosedHost
 from mailraft.cluster.doctor.ports import to_local_address
 from mailraft.cluster.doctor.postfix_instance import Postfix, find_delay_reason, split_list
+from mailraft.cluster.doctor.postfix_transport import check_transport_parameters
 from mailraft.cluster.doctor.programs import ProgramError, find_program
 from mailraft.cluster.doctor.stored_domains import read_stored_domains
 from mailraft.cluster.process.listen_addresses import is_overlapping
@@ -131,6 +132,7 @@ class _PostfixChecks:
             )
         yield from self._check_bare_newlines()
         yield from self._check_limits()
+        yield from check_transport_parameters(self._postfix, gateway)
         for name in ("smtpd_tls_cert_file", "smtpd_tls_key_file"):
             if (path := parameters.get(name, "")).startswith("/") and _is_missing(path):
                 file = gateway.tls_key if name.endswith("key_file") else gateway.tls_certificate
@@ -401,8 +403,7 @@ class _PostfixChecks:
         return Finding.failed(parameter, message, advice + _get_chroot_advice(address))
 
     def _advise(self, *arguments: str) -> str:
-        change = self._postfix.format_command("postconf", *arguments)
-        return f"run {change} and {self._postfix.format_command('postfix', 'reload')}"
+        return self._postfix.advise_change(*arguments)
 
 
 def _format_endpoint(address: str) -> str:

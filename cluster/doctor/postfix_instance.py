@@ -43,6 +43,11 @@ class Postfix:
         """Return a command for this instance as an operator would type it."""
         return f"`{shlex.join([program, *self._options, *arguments])}`"
 
+    def advise_change(self, *arguments: str) -> str:
+        """Return the advice to run postconf with these arguments, and to reload Postfix."""
+        change = self.format_command("postconf", *arguments)
+        return f"run {change} and {self.format_command('postfix', 'reload')}"
+
     def list_values(self, name: str) -> list[str]:
         return split_list(self.parameters.get(name, ""))
 

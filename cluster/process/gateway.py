@@ -47,6 +47,7 @@ from mailraft.gateway.listeners.proxy import ProxyPolicy
 from mailraft.gateway.maillog.writer import MailLog
 from mailraft.gateway.outgoing.mail import NotSentError, OutgoingPolicy, to_smtp_address
 from mailraft.gateway.outgoing.smtp import SmtpRelay
+from mailraft.gateway.postfix.role_addresses import is_on_host
 from mailraft.gateway.server import Gateway, GatewayOptions
 from mailraft.router.server.service import DRAIN_S
 from mailraft.v1 import cluster_pb2
@@ -132,6 +133,7 @@ class GatewayProcess:
             grpc=_build_grpc_options(settings, log_key),
             filtering=load_filter_options(settings, log_key),
             is_outside_recipient=self._is_outside_recipient,
+            fallback_postmaster=_choose_fallback_postmaster(settings),
         )
         self._servers = settings.servers
         self._tls = options.tls
@@ -260,6 +262,12 @@ def _build_grpc_options(settings: GatewaySettings, log_key: bytes) -> GrpcOption
         zone=settings.zone,
         drain_s=min(DRAIN_S, settings.stop_grace_s),
     )
+
+
+def _choose_fallback_postmaster(settings: GatewaySettings) -> str:
+    address = settings.alarm_address
+    # Postfix passes the mail for the host's root to the postmaster, so this would form a loop.
+    return "" if address and is_on_host(address, settings.name) else address
 
 
 def _build_outgoing_policy(settings: GatewaySettings) -> OutgoingPolicy:

@@ -27,6 +27,8 @@ from mailraft.cluster.setup.process_settings import (
 )
 from mailraft.cluster.setup.program import Program
 from mailraft.common import file_status
+from mailraft.gateway.postfix.role_addresses import is_on_host
+from mailraft.wire.addresses import MailAddress, ascii_domain
 from mailraft.wire.server.access import Role
 
 # These extras consist of small wheels, so enabling their features needs no new build.
@@ -83,6 +85,8 @@ def assemble(
         backup_store=backup_store, jmap_port=jmap_port, routers=description.count_routers(plan.host)
     )
     system_files |= encryption.render_files(plan, services)
+    if serves_mail:
+        system_files |= host_files.render_postfix_drop_ins()
     for path, content in system_files.items():
         if serves_mail or not path.startswith("/etc/fail2ban/"):
             files.add(path, content, _FOR_ALL)
@@ -215,6 +219,15 @@ def _read_tls_files(description: Description, directory: SetupDirectory) -> tupl
     return contents
 
 
+def _has_fallback_postmaster(description: Description) -> bool:
+    """Return whether the gateways can pass mail to the alarm address without any account."""
+    address = description.alarm_address
+    if not address or is_on_host(address, description.hostname):
+        return False
+    domain = ascii_domain(MailAddress.parse(address).domain)
+    return domain not in map(ascii_domain, description.domains)
+
+
 def _build_postfix_fields(description: Description) -> dict[str, Any]:
     main, master, overrides = host_files.postfix_settings(
         description.hostname,
@@ -224,6 +237,7 @@ def _build_postfix_fields(description: Description) -> dict[str, Any]:
         sasl=POSTFIX_LISTENERS["postfix_sasl_address"],
         policy=POSTFIX_LISTENERS["postfix_policy_address"],
         recipient_delimiter=description.recipient_delimiter,
+        keeps_root_mail=not _has_fallback_postmaster(description),
     )
     for name, value in description.postfix.items():
         table = overrides if "/" in name else main

@@ -8,8 +8,11 @@ from importlib import resources
 
 from mailraft.accounts.addresses import resolver
 from mailraft.cluster.setup.installer.paths import TLS_CERTIFICATE, TLS_KEY, UNIT_DIRECTORY
+from mailraft.cluster.setup.installer.postfix import ALIAS_MAPS_PREFIX, BASIC_PARAMETERS
 from mailraft.gateway.auth import sasl as sasl_limits
+from mailraft.gateway.postfix.role_addresses import ROLE_NAMES
 from mailraft.objects.s3 import SCHEME
+from mailraft.wire.addresses import ascii_domain
 from mailraft.wire.submissions import LIMIT_POLICY_CONTEXT
 
 MESSAGE_SIZE_LIMIT = 50_000_000
@@ -22,12 +25,25 @@ POSTFIX_LIMITS = {
     "virtual_alias_expansion_limit": _ALIAS_TARGETS_MAX,
     "duplicate_filter_limit": _ALIAS_TARGETS_MAX,
 }
+# smtpd(8) exits if it cannot reach the gateway for a login, and its port is silent for this long.
+POSTFIX_THROTTLE_S = 2
+# Debian 12 runs Postfix in the second of these units.
+_POSTFIX_UNITS = ("postfix.service", "postfix@-.service")
 
 
 def format_limit_restriction(endpoint: str) -> str:
     """Return the restriction with which Postfix applies the sending limits of a policy server."""
     # The installer splits lists at commas, so a space separates the attribute.
     return f"check_policy_service {{ {endpoint} policy_context={LIMIT_POLICY_CONTEXT} }}"
+
+
+def _format_alias_maps(domain: str, *, keeps_root_mail: bool) -> str:
+    """Return the tables that pass the role addresses at the host's name to a postmaster."""
+    postmaster = f"postmaster@{ascii_domain(domain)}"
+    targets = dict.fromkeys(ROLE_NAMES, "root")
+    targets["root"] = f"root,{postmaster}" if keeps_root_mail else postmaster
+    entries = ", ".join(f"{{{name}={target}}}" for name, target in targets.items())
+    return f"{ALIAS_MAPS_PREFIX}{{{entries}}}"
 
 
 def postfix_settings(
@@ -39,14 +55,18 @@ def postfix_settings(
     sasl: str,
     policy: str,
     recipient_delimiter: str = "+",
+    keeps_root_mail: bool = True,
 ) -> tuple[dict[str, str], dict[str, str], dict[str, str]]:
     """Return the main.cf parameters, the master.cf services and the overrides of those services.
 
     The gateway's listeners must be TCP addresses, because Debian runs Postfix in a chroot from
-    which a Unix socket under /run cannot be reached.
+    which a Unix socket under /run cannot be reached. With `keeps_root_mail`, the host keeps a copy
+    of the mail for root, which would otherwise be lost while the cluster has no postmaster.
     """
     main = {
         "myhostname": hostname,
+        **BASIC_PARAMETERS,
+        "alias_maps": _format_alias_maps(domains[0], keeps_root_mail=keeps_root_mail),
         "recipient_delimiter": recipient_delimiter,
         "message_size_limit": str(MESSAGE_SIZE_LIMIT),
         "mailbox_size_limit": "0",
@@ -65,8 +85,12 @@ def postfix_settings(
         "smtpd_sender_login_maps": f"socketmap:inet:{maps}:senders",
         "smtpd_recipient_restrictions": f"check_policy_service inet:{policy}",
         "smtpd_end_of_data_restrictions": format_limit_restriction(f"inet:{policy}"),
+        # The default tells senders of a configuration problem whenever the gateway is down.
+        "smtpd_policy_service_default_action": "451 4.3.2 Service temporarily unavailable",
+        "service_throttle_time": f"{POSTFIX_THROTTLE_S}s",
         "smtpd_sasl_type": "dovecot",
         "smtpd_sasl_path": f"inet:{sasl}",
+        "smtp_tls_security_level": "may",
         "smtpd_tls_security_level": "may",
         "smtpd_tls_cert_file": TLS_CERTIFICATE,
         "smtpd_tls_key_file": TLS_KEY,
@@ -93,6 +117,7 @@ def system_files(*, backup_store: str, jmap_port: int = 0, routers: int = 1) -> 
             "mailraft-node@.service",
             "mailraft-router.service",
             "mailraft-gateway.service",
+            "mailraft-retry@.service",
         )
     }
     numbered_kinds = ["gateway", "router"] if routers > 1 else ["gateway"]
@@ -116,6 +141,12 @@ def system_files(*, backup_store: str, jmap_port: int = 0, routers: int = 1) -> 
         resources.files("mailraft.gateway").joinpath("maillog/fail2ban.conf").read_text("utf-8")
     )
     return {path: text.encode() for path, text in files.items()}
+
+
+def render_postfix_drop_ins() -> dict[str, bytes]:
+    """Return the drop-ins with which Postfix waits for its queue, by their absolute path."""
+    content = read_template("postfix.conf").encode()
+    return {f"{UNIT_DIRECTORY}/{unit}.d/mailraft.conf": content for unit in _POSTFIX_UNITS}
 
 
 def render_web_files(public_port: int) -> dict[str, bytes]:

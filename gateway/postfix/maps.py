@@ -29,6 +29,7 @@ from mailraft.accounts.domains.suspension import DomainSuspendedError
 from mailraft.gateway.auth.authenticator import BackendUnavailableError
 from mailraft.gateway.common.admission import MTA_BUDGET_S, GatewayAdmission, derive_queue_name
 from mailraft.gateway.common.stream import ConnectionClosedError, ProtocolStream
+from mailraft.gateway.postfix.role_addresses import find_substitute
 from mailraft.wire.addresses import MailAddress, has_control_characters, sasl_username
 from mailraft.wire.errors import MailraftError, UnavailableError
 
@@ -51,6 +52,7 @@ class SocketmapServer:
 
     `has_external_users` means that a login back end knows recipients who have no account yet.
     `is_outside_recipient` selects the keys that are known to be absent even if a lookup fails.
+    `fallback_postmaster` gets the mail for role addresses while the cluster has no postmaster.
     """
 
     def __init__(
@@ -61,14 +63,16 @@ class SocketmapServer:
         admission: GatewayAdmission | None = None,
         has_external_users: bool = False,
         is_outside_recipient: Callable[[str], bool] = lambda _: False,
+        fallback_postmaster: str = "",
     ) -> None:
+        self._fallback_postmaster = fallback_postmaster
         self._is_outside_recipient = is_outside_recipient
         self._has_external_users = has_external_users
         self._admission = admission or GatewayAdmission()
         self._addresses, self._list_delegates = addresses, list_delegates
         self._maps: dict[str, Callable[[str], Awaitable[Sequence[str]]]] = {
             "mailboxes": self._look_up_mailbox,
-            "aliases": addresses.expand_alias,
+            "aliases": self._look_up_alias,
             "senders": self._look_up_senders,
             "domains": self._look_up_domain,
             "transports": self._look_up_transport,
@@ -146,6 +150,10 @@ class SocketmapServer:
         old_server = await self._addresses.find_old_server(address)
         # An LMTP server never relays, so the mail cannot come back.
         return [f"lmtp:inet:{old_server}"] if old_server else []
+
+    async def _look_up_alias(self, address: str) -> Sequence[str]:
+        targets = await self._addresses.expand_alias(address)
+        return targets or await find_substitute(self._addresses, address, self._fallback_postmaster)
 
     async def _look_up_mailbox(self, address: str) -> Sequence[str]:
         return [address] if await self._addresses.is_known(address) else []

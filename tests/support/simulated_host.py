@@ -41,6 +41,7 @@ DEBIAN_MAIN_CF = """\
 myhostname = vm
 mynetworks = 127.0.0.0/8
 relayhost =
+smtpd_banner = Debian
 mydestination = $myhostname, example.org, localhost
 smtpd_tls_cert_file = /etc/ssl/certs/ssl-cert-snakeoil.pem
 """

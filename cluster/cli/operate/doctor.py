@@ -70,7 +70,7 @@ def doctor(
     """Check this host, and say how to fix each failure.
 
     The checks are settings, packages, certificates, clock, disks, encryption, units, ports,
-    cluster, processes, services, cold, web, jmap, postfix, domains, delivery and dns.
+    cluster, processes, services, cold, web, jmap, postfix, domains, postmaster, delivery and dns.
 
     The delivery check sends a message through Postfix to a
     temporary account, reads it over IMAP, and deletes the account. On an installed host, run the

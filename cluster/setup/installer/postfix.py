@@ -26,6 +26,23 @@ _LISTS = _PREPENDED.union(
 _REQUIRED = frozenset(
     {"virtual_transport", "smtpd_sasl_type", "smtpd_sasl_path", "smtpd_sasl_auth_enable"}
 )
+# Most installations have these values anyway, but a package may generate others. They are spelled
+# as Debian spells them, so that Debian's do not count as local edits.
+BASIC_PARAMETERS = {
+    "inet_interfaces": "all",
+    "myorigin": "$myhostname",
+    # The gateway sends its mail from the loopback address, without a login.
+    "mynetworks": "127.0.0.0/8 [::ffff:127.0.0.0]/104 [::1]/128",
+    "smtpd_relay_restrictions": (
+        "permit_mynetworks permit_sasl_authenticated defer_unauth_destination"
+    ),
+    "smtpd_reject_unlisted_recipient": "yes",
+    "default_transport": "smtp",
+    "smtputf8_enable": "yes",
+}
+# A bundle's alias_maps begin like this, so that the administrator's /etc/aliases takes precedence.
+ALIAS_MAPS_PREFIX = "$alias_database, inline:"
+_OUTGOING_TLS = "smtp_tls_security_level"
 _DEBIAN_PLACEHOLDER = "ssl-cert-snakeoil"
 # The postconf option for a key, by the number of slashes in it.
 _OPTIONS = ("-", "-M", "-P")
@@ -229,7 +246,10 @@ class PostfixPlan:
     def _plan_value(self, key: str, wanted: str) -> None:
         current = self._current.get(key)
         previous = self._previous.get(key, self._packaged.get(key))
-        if current is None:
+        if current is None and self._keeps_default(key, wanted):
+            return
+        # An empty level is the default of Postfix, whereas `none` is a decision against TLS.
+        if current is None or (key == _OUTGOING_TLS and not current and wanted):
             current = self._get_default_in_use(key)
         if current == wanted:
             return
@@ -240,8 +260,19 @@ class PostfixPlan:
         else:
             self._notes.append(f"Postfix keeps its {key} = {current} (the bundle has: {wanted})")
 
+    def _keeps_default(self, key: str, wanted: str) -> bool:
+        """Return whether to leave a parameter unset in a Postfix that the administrator set up.
+
+        The defaults of that Postfix decide who may relay, and where the mail of local users goes.
+        """
+        is_standard = wanted == BASIC_PARAMETERS.get(key) or wanted.startswith(ALIAS_MAPS_PREFIX)
+        return is_standard and not self._is_new and not self._packaged
+
     def _get_default_in_use(self, key: str) -> str | None:
         """Return the default of an unset parameter if the administrator's settings rely on it."""
+        # Any level would override this obsolete parameter, which makes TLS mandatory.
+        if key == _OUTGOING_TLS and self._current.get("smtp_enforce_tls", "").lower() == "yes":
+            return "encrypt"
         if key == "virtual_transport" and self._list_other_tables("virtual_mailbox_maps"):
             return "virtual"
         if key == "smtpd_tls_key_file":

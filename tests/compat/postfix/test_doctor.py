@@ -178,6 +178,13 @@ def test_processes_export_readiness_and_expiry_times(mail: MailHost) -> None:
         ("line_length_limit=2048", "warning", ["tokens", "line_length_limit="]),
         ("virtual_alias_expansion_limit=1000", "warning", ["aliases", "expansion_limit="]),
         ("virtual_transprot=x", "warning", ["unused parameter: virtual_transprot"]),
+        ("smtp_tls_security_level=", "warning", ["outgoing mail without TLS", "level=may"]),
+        ("smtp_tls_security_level=none", "warning", ["outgoing mail without TLS"]),
+        ("smtpd_tls_security_level=none", "warning", ["incoming mail without TLS"]),
+        ("service_throttle_time=1m", "warning", ["silent for 60 s", "throttle_time=2s"]),
+        ("default_transport=error", "warning", ["default_transport=smtp"]),
+        ("smtpd_reject_unlisted_recipient=no", "warning", ["unlisted_recipient=yes"]),
+        ("smtputf8_enable=no", "warning", ["smtputf8_enable=yes"]),
     ],
 )
 def test_wrong_parameters(mail: MailHost, change: str, status: str, parts: list[str]) -> None:
@@ -186,6 +193,40 @@ def test_wrong_parameters(mail: MailHost, change: str, status: str, parts: list[
         report = mail.run_doctor("postfix")
     report.expect(status, *parts)
     assert len(report.describe("failed") + report.describe("warning")) == 1
+
+
+def test_a_postfix_that_excludes_the_gateway_or_other_hosts(mail: MailHost) -> None:
+    """The gateway must be among the clients that may relay, and port 25 must not be local."""
+    environment = mail.host.directory / "gateway.env"
+    environment.write_text(f"MAILRAFT_SMTP_RELAY=127.0.0.1:{mail.postfix.smtp_port}\n")
+    try:
+        with mail.change_postfix("mynetworks=192.0.2.0/24"):
+            mail.run_doctor("postfix").expect("warning", "mynetworks=192.0.2.0/24,127.0.0.0/8")
+        for networks in ("[::1]/128 127.0.0.0/8", "inline:{127.0.0.1=x}"):
+            with mail.change_postfix(f"mynetworks={networks}"):
+                assert mail.run_doctor("postfix").describe("warning") == []
+    finally:
+        environment.unlink()
+    with mail.change_postfix("-M", "smtp/inet=smtp inet n - n - - smtpd"):
+        mail.run_doctor("postfix").expect("warning", "no mail from other hosts")
+
+
+def test_role_addresses(mail: MailHost, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A missing postmaster is reported, and so is mail that stays in a local user's mailbox."""
+    forward_file = mail.host.root / "forward"
+    monkeypatch.setattr("mailraft.cluster.doctor.postmaster._ROOT_FORWARD_FILE", forward_file)
+    mail.run_doctor("postmaster").expect("warning", f"alias set postmaster@{DOMAIN} ACCOUNT")
+    main, _, _ = postfix_settings(HOST_NAME, [DOMAIN], lmtp="", maps="", sasl="", policy="")
+    with mail.host.connect_as_admin() as client, mail.change_postfix("mydestination=$myhostname"):
+        client.create_account("postmaster")
+        try:
+            mail.run_doctor("postmaster").expect("warning", f"root@{HOST_NAME}", "/etc/aliases")
+            with mail.change_postfix(f"alias_maps={main['alias_maps']}"):
+                assert len(mail.run_doctor("postmaster").describe("ok")) == 3
+            forward_file.write_text("ops@example.net\n")
+            mail.run_doctor("postmaster").expect("ok", f"root@{HOST_NAME}", "forwards the mail")
+        finally:
+            client.delete_account("postmaster")
 
 
 def test_restrictions_that_skip_the_sending_limit(mail: MailHost) -> None:

@@ -123,6 +123,15 @@ def test_the_unit_waits_for_a_clean_stop(unit: Path) -> None:
     assert int(service["RestartPreventExitStatus"]) == ExitCode.USAGE
 
 
+@UNITS
+def test_a_start_that_lacks_its_volume_is_repeated(unit: Path) -> None:
+    """Each unit names the one that starts it again, which Restart= does not do for a mount."""
+    assert "\nOnFailure=mailraft-retry@%N.service\n" in unit.read_text("utf-8")
+    retry = _read_service_section(SYSTEMD / "mailraft-retry@.service")
+    assert retry["ExecStart"].endswith("systemctl start %i.service")
+    assert retry["Restart"] == "on-failure"
+
+
 def test_no_image_names_a_registry() -> None:
     """The container files leave the choice of a registry to the engine."""
     for name in ("Containerfile", "compose.yaml"):

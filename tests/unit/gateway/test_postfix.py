@@ -44,6 +44,32 @@ async def look_up(port: int, *requests: str) -> list[str]:
     return replies
 
 
+async def test_role_addresses_reach_the_nearest_postmaster(mail: AsyncClient) -> None:
+    """An unknown role address gets a recipient, and one that exists or is foreign is left alone."""
+    resolver = AddressResolver(mail, ["example.org", "second.example"])
+    server = SocketmapServer(resolver, fallback_postmaster="ops@example.net")
+    lookups = ("aliases Abuse@second.example", "aliases root@example.org")
+    async with run_listener(server.serve) as port:
+        assert await look_up(port, *lookups) == ["OK ops@example.net"] * 2
+        others = ("aliases abuse@example.com", "aliases nobody@example.org", "aliases root")
+        assert await look_up(port, *others) == ["NOTFOUND "] * 3
+        await mail.set_alias("postmaster@example.org", ["alice"])
+        assert await look_up(port, *lookups) == ["OK postmaster@example.org"] * 2
+        await mail.set_alias("postmaster@second.example", ["alice"])
+        await mail.create_account("root@example.org")
+        assert await look_up(port, *lookups) == ["OK postmaster@second.example", "NOTFOUND "]
+
+
+@pytest.mark.parametrize("fallback", ["", "postmaster@example.org", "gone@example.org"])
+async def test_a_role_address_without_a_recipient_stays_unknown(
+    mail: AsyncClient, fallback: str
+) -> None:
+    """Postfix must not accept mail that it could only bounce."""
+    server = SocketmapServer(AddressResolver(mail, ["example.org"]), fallback_postmaster=fallback)
+    async with run_listener(server.serve) as port:
+        assert await look_up(port, "aliases abuse@example.org") == ["NOTFOUND "]
+
+
 @pytest.mark.slow
 async def test_socketmap_lookups(mail: AsyncClient, monkeypatch: pytest.MonkeyPatch) -> None:
     """Socketmap lookups find accounts, aliases and senders, and return TEMP while the store is

@@ -24,6 +24,24 @@ def test_the_address_reaches_the_gateways(tmp_path: Path, monkeypatch: pytest.Mo
         assert "alarm_address" in admin.read_error(f"--alarm-address={address}")
 
 
+@pytest.mark.slow
+def test_root_keeps_its_mail_until_somebody_is_sure_to_get_it(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Only an outside alarm address stands in for a missing postmaster in every case."""
+    admin = Administrator(tmp_path, monkeypatch)
+    admin.create(*name_hosts(1))
+    for address, targets in {
+        "": "root,postmaster@example.org",
+        "root@localhost": "root,postmaster@example.org",
+        "ops@Example.org": "root,postmaster@example.org",
+        "ops@example.net": "postmaster@example.org",
+    }.items():
+        admin.setup(f"--alarm-address={address}")
+        alias_maps = admin.open_bundle("mail1").manifest.postfix_main["alias_maps"]
+        assert f"{{root={targets}}}" in alias_maps
+
+
 def test_an_address_needs_a_relay() -> None:
     """A gateway that could never mail an alarm does not start."""
     with pytest.raises(ValueError, match="smtp_relay: required if alarm_address is set"):

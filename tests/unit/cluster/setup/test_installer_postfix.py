@@ -149,10 +149,43 @@ def _install_with(host: SimulatedHost, directory: Path, **parameters: str) -> No
 def test_the_values_of_the_package_are_not_edits(host: SimulatedHost, tmp_path: Path) -> None:
     """A later bundle replaces a value that Debian has generated, and restores it afterwards."""
     _install_with(host, tmp_path)
-    _install_with(host, tmp_path, relayhost="[relay.example]", mynetworks="10.0.0.0/8")
-    assert (_get(host, "relayhost"), _get(host, "mynetworks")) == ("[relay.example]", "10.0.0.0/8")
+    _install_with(host, tmp_path, relayhost="[relay.example]", smtpd_banner="mine")
+    assert (_get(host, "relayhost"), _get(host, "smtpd_banner")) == ("[relay.example]", "mine")
     _install_with(host, tmp_path)
-    assert (_get(host, "relayhost"), _get(host, "mynetworks")) == ("", "127.0.0.0/8")
+    assert (_get(host, "relayhost"), _get(host, "smtpd_banner")) == ("", "Debian")
+
+
+@pytest.mark.parametrize(
+    ("edit", "level"),
+    [
+        ("biff=no", "may"),
+        ("smtp_tls_security_level=", "may"),
+        ("smtp_tls_security_level=dane", "dane"),
+        ("smtp_tls_security_level=none", "none"),
+        ("smtp_enforce_tls=yes", ""),
+    ],
+)
+def test_an_upgrade_turns_on_outgoing_tls(
+    host: SimulatedHost, tmp_path: Path, edit: str, level: str
+) -> None:
+    """A host of an earlier release gets opportunistic TLS, unless its administrator has chosen."""
+    key = "smtp_tls_security_level"
+    earlier = make_bundle(tmp_path).manifest.postfix_main
+    del earlier[key]
+    install(host, make_bundle(tmp_path, postfix_main=earlier))
+    host.run("postconf", "-e", edit)
+    install(host, make_bundle(tmp_path))
+    assert _get(host, key) == level
+
+
+def test_the_defaults_of_an_administrator_stay(host: SimulatedHost, tmp_path: Path) -> None:
+    """An existing Postfix keeps its clients and local aliases, unless the description has some."""
+    host.install_postfix("myhostname = mx.example.org\n")
+    _install_with(host, tmp_path)
+    assert host.run("postconf", "-n", "mynetworks", "alias_maps", "smtpd_relay_restrictions") == ""
+    assert _get(host, "smtp_tls_security_level") == "may"
+    _install_with(host, tmp_path, mynetworks="10.0.0.0/8")
+    assert _get(host, "mynetworks") == "10.0.0.0/8"
 
 
 def test_restrictions_keep_their_order(host: SimulatedHost, tmp_path: Path) -> None:
