@@ -14,7 +14,7 @@ from mailraft.cluster.doctor.programs import ProgramError
 from mailraft.wire.addresses import ascii_domain
 
 _ALIAS_DEPTH_MAX: Final = 5
-_ROOT_FORWARD_FILE: Final = Path("/root/.forward")
+_ROOT_FORWARD_FILE: Final = Path("~root/.forward").expanduser()
 
 
 def check_postmaster(host: DiagnosedHost) -> Iterator[Finding]:
