@@ -143,7 +143,7 @@ class Machine:
 
     def __init__(self, name: str, namespace: str, root: Path) -> None:
         self.name, self.root = name, root
-        self._namespace = namespace
+        self.namespace = namespace
         self._nspawn: subprocess.Popen[bytes] | None = None
         self._init = 0
 
@@ -163,9 +163,9 @@ class Machine:
         nspawn = shlex.join(
             (
                 *("systemd-nspawn", "--boot", "--keep-unit", "--register=no", "--console=pipe"),
-                *(f"--directory={self.root}", f"--machine={self._namespace}"),
+                *(f"--directory={self.root}", f"--machine={self.namespace}"),
                 *(f"--hostname={self.name}", "--resolv-conf=off", "--link-journal=no"),
-                f"--network-namespace-path=/run/netns/{self._namespace}",
+                f"--network-namespace-path=/run/netns/{self.namespace}",
                 "--capability=CAP_NET_ADMIN",  # fail2ban changes the namespace's packet filter.
             )
         )
@@ -214,7 +214,7 @@ class Machine:
         """Return the machine's control group in each hierarchy that systemd uses."""
         top = Path("/sys/fs/cgroup")
         hierarchies = [top / "systemd", top / "unified"] if (top / "systemd").is_dir() else [top]
-        return [each / self._namespace for each in hierarchies if each.is_dir()]
+        return [each / self.namespace for each in hierarchies if each.is_dir()]
 
     def try_run(self, script: str, stdin: str = "") -> subprocess.CompletedProcess[str]:
         """Run a shell script as root. Its standard error is merged into `stdout`."""

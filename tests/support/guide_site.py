@@ -2,29 +2,34 @@
 
 from __future__ import annotations
 
+import json
 import re
 import shlex
 import shutil
 import subprocess
+import sys
 import textwrap
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Any
 from urllib.parse import urlencode
 
 import pytest
 
 import debian_hosts
+import outside_provider
 from debian_hosts import Machine, Release, wait_until
 from tidy import ROOT
 
-GUIDE_PAGES = ("docs/mail-server.md", "docs/upgrade.md")
+GUIDE_PAGES = ("docs/mail-server.md", "docs/upgrade.md", "docs/setup.md")
 GUIDE = "\n".join((ROOT / page).read_text("utf-8") for page in GUIDE_PAGES)
 FIRST_HOSTS = ("mail1", "mail2", "mail3")
 ADDRESSES = {f"mail{n}": f"192.0.2.{n}" for n in range(1, 5)} | {"workstation": "192.0.2.9"}
 CERTIFICATES = "/etc/letsencrypt/live/mail.example.org"
 SUBJECT = "Subject: Harbour walk on Saturday"
+ALARM_ADDRESS = "you@example.net"
 WEB_URL = "https://mail.example.org"
 CSRF_TOKEN = re.compile(r'name="csrf_token" value="(.+?)"')
 _APT_PROGRESS = re.compile(
@@ -45,6 +50,7 @@ class Site:
     """The machines of the trial, and the checkout in which the administrator works."""
 
     machines: dict[str, Machine]
+    outside_mail: Path  # The other provider writes the mail that it receives to this file.
     checkout: str = "mailraft"
     sent: int = 0
 
@@ -53,10 +59,29 @@ class Site:
 
     def follow(self, heading: str) -> str:
         """Run the commands of a section of the guide, and return their output."""
-        # The machines reach no other provider, so mail about alarms would stay in their queues.
-        output = self.run(read_commands(heading).replace("you@example.net", "root@localhost"))
+        return self._run_section(heading, read_commands(heading))
+
+    def install_single_host(self) -> None:
+        """Follow the guide without its second and third host."""
+        heading = "## Three machines"
+        script = re.sub(r" --host mail[23]=\S+| mail2 mail3", "", read_commands(heading))
+        assert SUBJECT in self._run_section(heading, script)
+        self.sent = 1
+
+    def _run_section(self, heading: str, script: str) -> str:
+        output = self.run(script)
         print(f"\n{heading}", *_APT_PROGRESS.sub("", output).splitlines(), sep="\n")
         return output
+
+    def wait_for_outside_mail(self, text: str, deadline_s: float = 180) -> dict[str, Any]:
+        """Return the first message with this text that has reached the other provider."""
+
+        def select() -> list[dict[str, Any]]:
+            lines = self.outside_mail.read_text().split("\n")[:-1]
+            return [each for each in map(json.loads, lines) if text in each["text"]]
+
+        wait_until(select, f"a message with {text!r}", deadline_s)
+        return select()[0]
 
     def run(self, script: str) -> str:
         """Run commands in the administrator's shell on the workstation."""
@@ -142,6 +167,22 @@ def issue_certificate(directory: Path) -> tuple[str, str]:
 
 
 @contextmanager
+def _run_outside_provider(directory: Path, workstation: Machine) -> Iterator[Path]:
+    """Serve example.net at the workstation's address, and yield the file with its mail."""
+    path = directory / "outside-mail.jsonl"
+    command = [
+        *("ip", "netns", "exec", workstation.namespace),
+        *(sys.executable, "-I", outside_provider.__file__, ADDRESSES[workstation.name]),
+        *(directory / "fullchain.pem", directory / "privkey.pem"),
+    ]
+    with path.open("w") as output, subprocess.Popen(command, stdout=output) as process:
+        try:
+            yield path
+        finally:
+            process.kill()
+
+
+@contextmanager
 def create_site(directory: Path, releases: Mapping[str, Release]) -> Iterator[Site]:
     """Yield machines that have what the guide requires, and nothing of mailraft."""
     if reason := debian_hosts.find_missing_requirement():
@@ -151,10 +192,14 @@ def create_site(directory: Path, releases: Mapping[str, Release]) -> Iterator[Si
     subprocess.run(["ssh-keygen", "-q", "-N", "", "-f", directory / "ssh"], check=True)
     names = ["127.0.0.1 localhost", *(f"{address} {name}" for name, address in ADDRESSES.items())]
     names += [f"{ADDRESSES[each]} mail.example.org" for each in FIRST_HOSTS]
-    with debian_hosts.create_machines(bases, directory, ADDRESSES) as machines:
+    with (
+        debian_hosts.create_machines(bases, directory, ADDRESSES) as machines,
+        _run_outside_provider(directory, machines["workstation"]) as outside_mail,
+    ):
         for name, machine in machines.items():
             machine.write("/etc/hostname", f"{name}\n")
             machine.write("/etc/hosts", "\n".join([*names, ""]))
+            machine.write("/etc/resolv.conf", f"nameserver {ADDRESSES['workstation']}\n")
             machine.write("/usr/local/share/ca-certificates/trial.crt", certificate)
             if name == "workstation":
                 machine.write("root/.ssh/id_rsa", (directory / "ssh").read_text(), 0o600)
@@ -169,6 +214,6 @@ def create_site(directory: Path, releases: Mapping[str, Release]) -> Iterator[Si
             machine.run(
                 "cat /usr/local/share/ca-certificates/* >> /etc/ssl/certs/ca-certificates.crt"
             )
-        created = Site(machines)
+        created = Site(machines, outside_mail)
         created.copy_checkout()
         yield created

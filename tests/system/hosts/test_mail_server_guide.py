@@ -27,6 +27,7 @@ import debian_hosts
 from debian_hosts import Machine, wait_until
 from guide_site import (
     ADDRESSES,
+    ALARM_ADDRESS,
     CERTIFICATES,
     CSRF_TOKEN,
     FIRST_HOSTS,
@@ -267,7 +268,7 @@ def test_renewed_cluster_certificates_need_no_restart(site: Site) -> None:
 
 
 def test_mail_is_delivered_while_a_host_is_down(site: Site) -> None:
-    """Two hosts serve mail, neither restarts its node, and the third returns after a reboot."""
+    """Two hosts serve mail and send the alarm, neither restarts its node, and the third returns."""
     site.change("--set node.stop_grace_s=6", *FIRST_HOSTS)
     site["mail3"].kill()
     site.deliver("mail1", "mail2")
@@ -279,6 +280,8 @@ def test_mail_is_delivered_while_a_host_is_down(site: Site) -> None:
     assert (refused.returncode, "would lose its majority" in refused.stdout) == (3, True)
     assert site.list_processes("mail2") == before
 
+    alarm = site.wait_for_outside_mail("ALARM: node-silent/3", 600)
+    assert (alarm["to"], alarm["tls"]) == ([ALARM_ADDRESS], True)
     site["mail3"].boot()
     site.wait_until_healthy()
     site.deliver("mail3", "mail3")
