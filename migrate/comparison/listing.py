@@ -175,13 +175,14 @@ class ComparedListings:
 
     def _read_digest(self, message: SourceMessage) -> str:
         version = (message.folder.uid_validity, message.size_bytes, message.received_ms)
-        key = repr((self._account, message.key, version))
-        if digest := self._digests.get(key):
+        identity = (message.content_id,) if message.content_id else (message.key, version)
+        key = repr((self._account, identity))
+        if digest := self._digests.get(key, is_remote=message.is_remote):
             return digest
         raw = message.read()
         if raw is None:  # It may now be in a folder that has already been listed.
             raise CorpusError("it was moved or deleted during the comparison")
-        return self._digests.add(key, raw)
+        return self._digests.add(key, raw, is_remote=message.is_remote)
 
 
 def _format_flags(keywords: Iterable[str], *, deleted: bool) -> str:

@@ -140,11 +140,12 @@ class _PendingWrites:
     """The messages and changes that have been read but not yet written to the account.
 
     `keys` holds the source keys of all of them. `moved` holds the previous keys of those that were
-    moved or renamed.
+    moved or renamed. `originals` holds the records of the new messages by their original ID.
     """
 
     keys: set[str] = field(default_factory=set)
     moved: set[str] = field(default_factory=set)
+    originals: dict[str, ImportRecord] = field(default_factory=dict)
     size_bytes: int = 0
     arrivals: dict[TargetMailbox, list[Arrival]] = field(default_factory=dict)
     changes: list[RecordChange] = field(default_factory=list)
@@ -286,7 +287,7 @@ class _SourceReader:
             self._pending.changes.append((previous, current))
 
     def _queue_new(self, message: SourceMessage, target: TargetMailbox) -> None:
-        arrival = self._read(message, target)
+        arrival = self._build_further_copy(message, target) or self._read(message, target)
         if arrival is None:
             return
         pending = self._pending
@@ -314,6 +315,7 @@ class _SourceReader:
             pending.changes.append((previous, current))
         else:
             pending.size_bytes += len(arrival.raw)
+            pending.originals[message.original_id] = arrival.record
             pending.arrivals.setdefault(target, []).append(replace(arrival, previous=previous))
 
     def _find_previous(
@@ -324,9 +326,10 @@ class _SourceReader:
         earlier = self._state.get(make_legacy_key(message.name))
         if earlier and earlier.size_bytes == record.size_bytes:
             return replace(record, key=earlier.key, message_id=earlier.message_id)
+        digests = list_digests(arrival.raw) if arrival.raw else [record.digest]
         candidates = [
             each
-            for digest in list_digests(arrival.raw)
+            for digest in digests
             for each in self._state.find_unseen_copies(digest)
             if each.key not in self._pending.moved
             # A UID cannot change within a mailbox.
@@ -344,6 +347,30 @@ class _SourceReader:
             default=None,
         )
 
+    def _build_further_copy(self, message: SourceMessage, target: TargetMailbox) -> Arrival | None:
+        """Return a message without its bytes if they have been downloaded for another folder.
+
+        Gmail shows a message in the folder of each label, and limits the downloads per day.
+        """
+        if not message.content_id or message.received_ms is None:
+            return None
+        originals = self._state.find_by_original_id(message.original_id)
+        if pending := self._pending.originals.get(message.original_id):
+            originals.append(pending)
+        for each in originals:
+            if each.size_bytes == message.size_bytes:
+                record = _build_record(message, target, each.digest, each.size_bytes)
+                download = partial(self._source.run, partial(self._read_late, message, target))
+                return Arrival(message.name, b"", record, download=download)
+        return None
+
+    def _read_late(self, message: SourceMessage, target: TargetMailbox) -> Arrival | None:
+        """Read a message that has already been counted."""
+        found = self._report.found
+        arrival = self._read(message, target)
+        self._report.found = found
+        return arrival
+
     def _read(self, message: SourceMessage, target: TargetMailbox) -> Arrival | None:
         """Read the bytes of a source message. Return None if it has disappeared or is skipped."""
         raw = None
@@ -358,22 +385,27 @@ class _SourceReader:
             self._report.skipped.append(f"{message.name}: {error.message}")
             self.is_complete &= raw is not None  # An unreadable message may be one that was moved.
             return None
-        received_ms = message.received_ms
-        if received_ms is None:
-            received_ms = header.find_received_ms(header.read_fields(raw))
-        record = ImportRecord(
-            message.key,
-            message_id="",
-            mailbox_id=target.id,
-            digest=marks.compute_digest(raw),
-            size_bytes=len(raw),
-            keywords=message.keywords,
-            deleted=message.deleted,
-            original_id=message.original_id,
-            received_ms=received_ms,
-            uid=message.uid,
-        )
+        record = _build_record(message, target, marks.compute_digest(raw), len(raw))
+        if record.received_ms is None:
+            record = replace(record, received_ms=header.find_received_ms(header.read_fields(raw)))
         return Arrival(message.name, raw, record, thread_reference=message.thread_reference)
+
+
+def _build_record(
+    message: SourceMessage, target: TargetMailbox, digest: bytes, size_bytes: int
+) -> ImportRecord:
+    return ImportRecord(
+        message.key,
+        message_id="",
+        mailbox_id=target.id,
+        digest=digest,
+        size_bytes=size_bytes,
+        keywords=message.keywords,
+        deleted=message.deleted,
+        original_id=message.original_id,
+        received_ms=message.received_ms,
+        uid=message.uid,
+    )
 
 
 def _get_visible_state(record: ImportRecord) -> tuple[object, ...]:

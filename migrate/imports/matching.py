@@ -26,6 +26,7 @@ from mailraft.v1.message_pb2 import Membership, Message
 _CONCURRENT_READS = 4
 # `recorded` holds the memberships that the state accounts for, and `stored` holds the others.
 # `wanted` holds the source messages without a record, and `size` the sizes of all their forms.
+# `content` holds the hashes of the remote messages, of which each is downloaded once.
 _TABLES = """
     CREATE TABLE recorded (mailbox_id, uid, PRIMARY KEY (mailbox_id, uid)) WITHOUT ROWID;
     CREATE TABLE stored (
@@ -39,6 +40,7 @@ _TABLES = """
         can_keep_uid
     );
     CREATE TABLE size (size_bytes PRIMARY KEY);
+    CREATE TABLE content (id PRIMARY KEY, digest, fingerprint);
 """
 _ANYWHERE = "SELECT rowid, * FROM stored WHERE fingerprint = :fingerprint"
 _IN_MAILBOX = f"{_ANYWHERE} AND mailbox_id = :mailbox_id"
@@ -118,8 +120,8 @@ class StoredCopyMatcher:
         return self._db.execute(query, values).fetchone() is not None
 
     def _add_wanted(self, message: SourceMessage) -> None:
-        raw = digests.read_if_possible(message)
-        if not raw:
+        hashes = self._read_hashes(message)
+        if hashes is None:
             return
         row = (
             message.key,
@@ -129,13 +131,25 @@ class StoredCopyMatcher:
             " ".join(message.keywords),
             message.deleted,
             message.original_id,
-            marks.compute_digest(raw),
-            digests.compute_fingerprint(raw),
+            *hashes,
             self._mailboxes.can_keep_uid(message.folder, message.uid),
         )
         self._db.execute("INSERT INTO wanted VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?)", row)
+
+    def _read_hashes(self, message: SourceMessage) -> tuple[bytes, bytes] | None:
+        """Return the digest and the fingerprint of a message, or None if it is unreadable."""
+        query = "SELECT digest, fingerprint FROM content WHERE id = ?"
+        if known := self._db.execute(query, (message.content_id,)).fetchone():
+            return known["digest"], known["fingerprint"]
+        raw = digests.read_if_possible(message)
+        if not raw:
+            return None
         sizes = [(len(each),) for each in digests.list_forms(raw)]
         self._db.executemany("INSERT OR IGNORE INTO size VALUES (?)", sizes)
+        hashes = (marks.compute_digest(raw), digests.compute_fingerprint(raw))
+        if message.content_id:
+            self._db.execute("INSERT INTO content VALUES (?, ?, ?)", (message.content_id, *hashes))
+        return hashes
 
     async def _read_stored(self) -> None:
         # The date and the UID find a message with mixed line endings or rewritten flag fields.

@@ -442,6 +442,12 @@ class ImportState:
         update = "UPDATE done SET run = ? WHERE target = ? AND key = ? AND run < ?"
         self._db.execute(update, (self._run, self._target, key, self._run))
 
+    def mark_prefix_seen(self, prefix: str) -> None:
+        """Treat all messages whose keys begin with a prefix as seen in the source."""
+        end = prefix[:-1] + chr(ord(prefix[-1]) + 1)
+        update = "UPDATE done SET run = ? WHERE target = ? AND key >= ? AND key < ?"
+        self._db.execute(update, (self._run, self._target, prefix, end))
+
     def save(self, messages: Sequence[ImportRecord]) -> None:
         """Save records of messages that are in the source and the account.
 

@@ -35,6 +35,8 @@ def survey_source(
                 survey.folders[item.path] = item
             elif isinstance(item, SkippedItem):
                 state.mark_seen(item.key)
+                if item.key_prefix:
+                    state.mark_prefix_seen(item.key_prefix)
             elif isinstance(item, SourceMessage):
                 _add_message(survey, item, state, verify=verify)
     return survey

@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import datetime as dt
 from collections import defaultdict
-from collections.abc import Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from dataclasses import dataclass, replace
 from itertools import groupby
 
@@ -28,6 +28,9 @@ class Arrival:
 
     `record` is what will be saved in the import state. It has no message ID yet, and has the UID of
     the source. `previous` is the earlier record if the message was moved from another folder.
+
+    A further copy of a remote message has no `raw`. If it cannot be linked to the first copy,
+    `download` returns it with its bytes, or None if it is gone or has been reported as skipped.
     """
 
     name: str
@@ -35,6 +38,7 @@ class Arrival:
     record: ImportRecord
     previous: ImportRecord | None = None
     thread_reference: str = ""
+    download: Callable[[], Awaitable[Arrival | None]] | None = None
 
 
 # The saved record of a message, and its current record.
@@ -71,7 +75,9 @@ class ImportWriter:
                     else ()
                 )
                 if not old or not (each.previous or 0 < len(memberships) < TARGETS_PER_MESSAGE_MAX):
-                    actions.append((None, each))
+                    complete = await each.download() if each.download else each
+                    if complete is not None:
+                        actions.append((None, complete))
                     continue
                 updated_record = replace(each.record, message_id=old.message_id)
                 if each.previous and not (
@@ -101,8 +107,7 @@ class ImportWriter:
         records = self._state.find_by_original_id(record.original_id)
         if target.folder.path and any(each.mailbox_id == target.id for each in records):
             return None
-        same = (record.digest, record.fold_keywords())
-        return next((each for each in records if (each.digest, each.fold_keywords()) == same), None)
+        return next((each for each in records if _can_share_message(each, record)), None)
 
     async def _append(
         self, target: TargetMailbox, new: list[Arrival], *, any_uid: bool = False
@@ -213,6 +218,15 @@ class ImportWriter:
                 self._state.save([current])
 
 
+def _can_share_message(one: ImportRecord, other: ImportRecord) -> bool:
+    """Return whether two copies agree in what a stored message has only once."""
+    if one.digest != other.digest or one.fold_keywords() != other.fold_keywords():
+        return False
+    if one.received_ms is None or other.received_ms is None:
+        return True
+    return abs(one.received_ms - other.received_ms) < 1000
+
+
 def _split_into_batches(arrivals: list[Arrival]) -> Iterator[list[Arrival]]:
     """Split new messages into batches that each fit into one request.
 
@@ -225,13 +239,13 @@ def _split_into_batches(arrivals: list[Arrival]) -> Iterator[list[Arrival]]:
         original = each.record.original_id
         if batch and (
             len(batch) == BATCH_MESSAGES_MAX
-            or size_bytes + len(each.raw) > BATCH_MAX_BYTES
+            or size_bytes + each.record.size_bytes > BATCH_MAX_BYTES
             or (original and any(batched.record.original_id == original for batched in batch))
         ):
             yield batch
             batch, size_bytes = [], 0
         batch.append(each)
-        size_bytes += len(each.raw)
+        size_bytes += each.record.size_bytes
     yield batch
 
 

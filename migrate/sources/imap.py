@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import re
 import ssl
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
@@ -24,10 +25,13 @@ from mailraft.common.errors import (
     UnreachableError,
 )
 from mailraft.common.tls_client import create_client_context
+from mailraft.migrate import header
 from mailraft.migrate.acl_files import ForeignAclEntry, build_unreadable_acl, parse_imap_acl
 from mailraft.migrate.folders import INBOX, decode_name, infer_role
 from mailraft.migrate.marks import to_keyword
 from mailraft.migrate.sources import imap_responses
+from mailraft.migrate.sources.disk_map import DiskMap
+from mailraft.migrate.sources.imap_listing import list_folder
 from mailraft.migrate.sources.imap_login import (
     PASSWORD_VARIABLE,
     BearerToken,
@@ -40,7 +44,9 @@ from mailraft.migrate.sources.source import (
     SkippedItem,
     SourceFolder,
     SourceMessage,
+    build_unreadable_folder,
 )
+from mailraft.mime.encoded_words import decode_words
 from mailraft.wire.limits import UPLOAD_MAX_BYTES
 
 T = TypeVar("T")
@@ -50,9 +56,6 @@ PORTS = {"imap": 143, "imaps": 993}
 LOOPBACK = {"localhost", "127.0.0.1", "::1"}
 CONNECT_DEADLINE_S, RESPONSE_DEADLINE_S = 20.0, 120.0
 LIST_BATCH_SIZE = 500
-# imaplib rejects lines above one million bytes, which limits the UIDs in a SEARCH response.
-SEARCH_BATCH_SIZE = 90_000
-UIDS_END = 2**32
 # A distant server completes only a few commands per second, so each FETCH requests several
 # messages.
 FETCHED_MAX, FETCHED_MAX_BYTES = 32, 4 * 1024 * 1024
@@ -79,6 +82,7 @@ _KEYWORDS = {
     "\\seen": "$seen",
     "forwarded": "$forwarded",
 }
+_PLACEHOLDER_AUTHOR = re.compile(rb'\s*"?Microsoft Exchange Server[^@]*')
 
 
 class _ConnectionClosedError(UnreachableError):
@@ -132,6 +136,7 @@ class ImapSource:
         self._bodies: dict[tuple[bytes, int], Fetched | None] = {}
         self._fetch_next = 1
         self._aborted_messages = 0
+        self._listed_ids = DiskMap()
         # This returns whether the POP3 UIDLs of the import are derived from GUIDs.
         self.needs_guids: Callable[[], bool] = lambda: False
         self.reads_rights = False
@@ -152,9 +157,13 @@ class ImapSource:
         listed, malformed = self._run_command(b"", imap_responses.list_mailboxes)
         for line in malformed:
             yield SkippedItem(repr(line)[1:], "the server's LIST response cannot be parsed")
-        if self.master_user and b"INBOX" not in map(bytes.upper, listed):
-            reason = "the server hides it; a master user needs the setting acl_user in Dovecot"
-            yield SkippedItem(INBOX, reason)
+        # LIST has no count, so only the absence of the INBOX shows that it is incomplete.
+        if b"INBOX" not in map(bytes.upper, listed):
+            reason = "the server does not list it"
+            if self.master_user:
+                reason = "the server hides it; a master user needs the setting acl_user in Dovecot"
+            yield build_unreadable_folder((INBOX,), reason)
+        self._listed_ids = DiskMap()
         subscribed = self._run_command(b"", _list_subscribed)
         declared_roles = {
             _ROLES.get(attribute) for attributes, _ in listed.values() for attribute in attributes
@@ -179,13 +188,13 @@ class ImapSource:
             try:
                 yield from self._iter_folder(name, folder)
             except IMAPClientError as error:
-                yield SkippedItem("/".join(path), f"the server returned an error: {error}")
+                yield build_unreadable_folder(path, f"the server returned an error: {error}")
 
     def _iter_folder(
         self, name: bytes, folder: SourceFolder
     ) -> Iterator[SourceFolder | SourceMessage | SkippedItem]:
-        self._selected = b""  # Select it again, because the cached status may be stale.
-        status = self._run_command(name, lambda _: self._status)
+        examine = partial(self._examine, name)
+        status, uids, problem = list_folder(examine, partial(self._search, name))
         folder = replace(
             folder,
             uid_validity=int(status.get(b"UIDVALIDITY", 0)),
@@ -194,14 +203,19 @@ class ImapSource:
             acl=self._read_acl(name) if self.reads_rights else (),
         )
         yield folder
-        uid_next = folder.uid_next or UIDS_END
-        step = SEARCH_BATCH_SIZE if status.get(b"EXISTS", 0) > SEARCH_BATCH_SIZE else uid_next
-        for first in range(1, uid_next, step):
-            uids = self._run_command(
-                name, partial(_search, first=first, last=min(first + step, uid_next) - 1)
-            )
-            for start in range(0, len(uids), LIST_BATCH_SIZE):
-                yield from self._iter_batch(name, folder, uids[start : start + LIST_BATCH_SIZE])
+        if problem:
+            yield build_unreadable_folder(folder.path, problem)
+        for start in range(0, len(uids), LIST_BATCH_SIZE):
+            yield from self._iter_batch(name, folder, uids[start : start + LIST_BATCH_SIZE])
+
+    def _examine(self, name: bytes) -> dict[bytes, int]:
+        self._selected = b""  # Select it again, because the cached status may be stale.
+        return self._run_command(name, lambda _: self._status)
+
+    def _search(self, name: bytes, first: int, last: int) -> list[int]:
+        found = self._run_command(name, lambda client: client.search(["UID", f"{first}:{last}"]))
+        # A repeated or foreign UID would hide a missing one in the count.
+        return sorted({uid for uid in found if first <= uid <= last})
 
     def _read_acl(self, name: bytes) -> tuple[ForeignAclEntry, ...]:
         if not self._run_command(b"", lambda client: client.has_capability("ACL")):
@@ -224,8 +238,10 @@ class ImapSource:
             for uid, each in sorted(known.items())
             if not isinstance(each, str)
         }
+        prefetched = {uid: size for uid, size in sizes.items() if self._is_first_copy(known[uid])}
         for uid in uids:
             fetched = known.get(uid, {})
+            key = f"{'/'.join(folder.path)}/{folder.uid_validity}/{uid}"
             location = f"{'/'.join(folder.path)}, UID {uid}"
             if isinstance(fetched, str) or b"INTERNALDATE" not in fetched:
                 if not self._is_gone(name, uid):
@@ -234,7 +250,7 @@ class ImapSource:
                         if isinstance(fetched, str)
                         else "the server sent no data for this message"
                     )
-                    yield SkippedItem(location, reason)
+                    yield SkippedItem(location, reason, key=key)
             elif sizes[uid] > UPLOAD_MAX_BYTES:
                 yield SkippedItem(location, f"larger than {UPLOAD_MAX_BYTES} bytes")
             else:
@@ -242,9 +258,9 @@ class ImapSource:
                 received = fetched.get(b"INTERNALDATE")
                 yield SourceMessage(
                     folder,
-                    key=f"{'/'.join(folder.path)}/{folder.uid_validity}/{uid}",
+                    key=key,
                     name=location,
-                    read=partial(self._read, name, uid, sizes),
+                    read=partial(self._read, name, uid, prefetched),
                     size_bytes=sizes[uid],
                     keywords=tuple(sorted(_to_keywords(flags))),
                     deleted="\\deleted" in map(str.lower, flags),
@@ -252,7 +268,17 @@ class ImapSource:
                     uid=uid,
                     original_id=_get_original_id(fetched),
                     pop3=Pop3Identity(guid=guids.get(uid, "")),
+                    is_remote=True,
                 )
+
+    def _is_first_copy(self, fetched: Fetched) -> bool:
+        """Note the ID of a listed message, and return whether no earlier message has had it."""
+        original_id = "" if isinstance(fetched, str) else _get_original_id(fetched)
+        if not original_id:
+            return True
+        is_first = not self._listed_ids.get(original_id)
+        self._listed_ids.put(original_id, "listed")
+        return is_first
 
     def _fetch_guids(self, name: bytes, uids: Sequence[int]) -> dict[int, str]:
         """Return Dovecot's GUIDs by UID if they are needed.
@@ -288,11 +314,13 @@ class ImapSource:
         """Return the bytes of a message, or None if it has been expunged.
 
         The following messages are prefetched, in growing batches as long as all prefetched messages
-        get used. `sizes` maps the UIDs that were listed together to their sizes.
+        get used. `sizes` maps the UIDs that may be prefetched to their sizes. It omits further
+        copies of a message, which are seldom read.
         """
         if (name, uid) not in self._bodies:
             self._fetch_next = 1 if self._bodies else min(2 * self._fetch_next, FETCHED_MAX)
-            following = [each for each in sizes if each >= uid][: self._fetch_next]
+            candidates = sizes if uid in sizes else {}
+            following = [each for each in candidates if each >= uid][: self._fetch_next]
             cumulative_sizes = accumulate(sizes[each] for each in following)
             uids = [
                 each
@@ -304,6 +332,8 @@ class ImapSource:
         body = self._bodies.pop((name, uid))
         raw = body.get(b"BODY[]") if isinstance(body, dict) else None
         if isinstance(raw, bytes) and raw:
+            if _is_placeholder(raw):
+                raise CorpusError("Exchange sent an error notice in place of the message")
             return raw
         if self._is_gone(name, uid):
             return None
@@ -317,7 +347,7 @@ class ImapSource:
         """
         self._selected = b""
         try:
-            return uid not in self._run_command(name, partial(_search, first=uid, last=uid))
+            return uid not in self._search(name, uid, uid)
         except IMAPClientError:
             return False
 
@@ -390,6 +420,11 @@ class ImapSource:
                 self._disconnect()
                 raise
             assert self._client  # _connect has set it.
+            try:
+                _enable_uid_mode(self._client)
+            except UnreachableError:
+                self._disconnect()  # No later command may use the limited view.
+                raise
             _enable_condstore(self._client)
         if name and name != self._selected:
             self._selected = b""  # A failed EXAMINE also deselects the folder.
@@ -422,6 +457,23 @@ class ImapSource:
             raise SettingsError(f"{address} rejected the login of {self._user}: {error}") from None
         except (OSError, IMAPClientError) as error:
             raise UnreachableError(f"cannot connect to {address}: {error}") from None
+
+
+def _enable_uid_mode(client: IMAPClient) -> None:
+    """Enable UIDONLY (RFC 9586), without which Yahoo counts and lists only the newest messages."""
+    capabilities = client.capabilities()
+    has_limit = any(each.startswith(b"MESSAGELIMIT=") for each in capabilities)
+    if not has_limit or b"UIDONLY" not in capabilities:
+        return
+    problem = "the IMAP server does not enable UIDONLY, so it may hide messages"
+    try:
+        is_enabled = bool(client.enable("UIDONLY"))
+    except IMAPClientAbortError:
+        raise
+    except IMAPClientError as error:
+        raise UnreachableError(f"{problem}: {error}") from None
+    if not is_enabled:
+        raise UnreachableError(problem)
 
 
 def _enable_condstore(client: IMAPClient) -> None:
@@ -485,8 +537,15 @@ def _make_unique(path: tuple[str, ...], taken: set[tuple[str, ...]]) -> tuple[st
     return next(each for each in chain([path], numbered) if each not in taken)
 
 
-def _search(client: IMAPClient, first: int, last: int) -> list[int]:
-    return sorted(client.search(["UID", f"{first}:{last}"]))
+def _is_placeholder(raw: bytes) -> bool:
+    """Return whether Exchange has sent its notice for an item that it cannot convert to MIME."""
+    if b"Microsoft Exchange Server" not in raw[: header.HEADER_MAX_BYTES]:
+        return False
+    fields = header.read_fields(raw)
+    if b"received" in fields or not _PLACEHOLDER_AUTHOR.fullmatch(fields.get(b"from", b"")):
+        return False
+    # Only the name of the protocol is the same in all languages.
+    return "IMAP4" in decode_words(fields.get(b"subject", b"").decode("latin-1"))
 
 
 def _to_keywords(flags: set[str]) -> set[str]:

@@ -8,7 +8,7 @@ FETCH response for a UID.
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from typing import Any, NamedTuple
 
@@ -70,16 +70,27 @@ def fetch(
     """Run UID FETCH and return the data items by UID. Messages without a response are omitted."""
     requested, fetched = set(uids), dict[int, dict[bytes, Any]]()
     arguments = "FETCH", ",".join(map(str, uids)), f"({' '.join(items)})"
-    for response in _run(client, "FETCH", "UID", *arguments):
+    connection = _get_connection(client)
+    connection.untagged_responses.pop("UIDFETCH", None)
+    responses = list(_iter_parsed(_run(client, "FETCH", "UID", *arguments)))
+    for data in _iter_parsed(_take_responses(connection, "UIDFETCH")):
+        # This response begins with the UID instead of the sequence number (RFC 9586 section 3.3).
+        responses.append({**data, b"UID": data[b"SEQ"]})  # noqa: PERF401
+    for data in responses:
+        # A response to UID FETCH always has the UID (RFC 9051 section 6.4.9).
+        if (uid := data.get(b"UID")) in requested:
+            fetched.setdefault(uid, {}).update(data)
+    return fetched
+
+
+def _iter_parsed(responses: Iterable[list[Any]]) -> Iterator[dict[bytes, Any]]:
+    """Yield the data items of each FETCH response."""
+    for response in responses:
         quoted = [_quote_flags(piece) for piece in response]
         # A malformed response must not affect the other messages.
         with suppress(IMAPClientError, ValueError):
             parsed = parse_fetch_response(quoted, normalise_times=False, uid_is_key=False)
-            for data in parsed.values():
-                # A response to UID FETCH always has the UID (RFC 9051 section 6.4.9).
-                if (uid := data.get(b"UID")) in requested:
-                    fetched.setdefault(uid, {}).update(data)
-    return fetched
+            yield from parsed.values()
 
 
 def _quote_flags(piece: Any) -> Any:
@@ -126,6 +137,10 @@ def _run(client: IMAPClient, response_name: str, *command: str) -> Iterator[list
     connection = _get_connection(client)
     connection.untagged_responses.pop(response_name, None)
     _check(response_name, *connection._simple_command(*command))
+    yield from _take_responses(connection, response_name)
+
+
+def _take_responses(connection: Any, response_name: str) -> Iterator[list[Any]]:
     pieces = []
     for piece in connection.untagged_responses.pop(response_name, ()):
         pieces.append(piece)

@@ -29,6 +29,7 @@ from mailraft.migrate.sources.source import (
     SourceItem,
     SourceMessage,
     SourceNote,
+    build_unreadable_folder,
 )
 from mailraft.migrate.sources.symlinks import (
     DANGLING,
@@ -125,7 +126,12 @@ class FileSource:
         try:
             yield from self._read_entries(path, names, metadata)
         except OSError as error:
-            yield SkippedItem(self._format_name(path), f"cannot be read: {error.strerror}")
+            yield self._build_unreadable(path, names, error)
+
+    def _build_unreadable(self, path: Path, names: tuple[str, ...], error: OSError) -> SkippedItem:
+        """Return the item for a file or a directory that would have the mailbox path `names`."""
+        item = build_unreadable_folder(_to_mailbox_path(names), f"cannot be read: {error.strerror}")
+        return replace(item, name=self._format_name(path))
 
     def _read_entries(
         self, path: Path, names: tuple[str, ...], metadata: ExportMetadata
@@ -308,7 +314,8 @@ class FileSource:
                 path.name
             )
             if not was_temporary and not kinds.NEVER_MAIL.fullmatch(path.name):
-                yield SkippedItem(self._format_name(path), f"cannot be read: {error.strerror}")
+                below = _parse_mbox_path(path, is_single_file)
+                yield self._build_unreadable(path, names + below, error)
 
     def _read_by_content(
         self, path: Path, names: tuple[str, ...], metadata: ExportMetadata, is_single_file: bool
@@ -322,7 +329,7 @@ class FileSource:
         if lower.endswith(MESSAGE_SUFFIX) and not start:
             yield SkippedItem(self._format_name(path), "empty")
         elif mbox.is_mbox(start) or ((is_mbox_name or is_single_file) and not start.strip()):
-            below = () if is_single_file or lower == "mbox" else _parse_path_components(path, False)
+            below = _parse_mbox_path(path, is_single_file)
             yield from self._read_mbox(path, names + below, metadata, start)
         elif common_fields and lower.endswith(MESSAGE_SUFFIX):
             yield self._read_eml(path, names, metadata)
@@ -512,6 +519,13 @@ def _parse_path_components(path: Path, in_maildir: bool) -> tuple[str, ...]:
     if name.lower().endswith(_FOLDER_SUFFIXES):
         name = name.rpartition(".")[0]
     return (folders.decode_name(name),)
+
+
+def _parse_mbox_path(path: Path, is_single_file: bool) -> tuple[str, ...]:
+    """Return the components that an mbox file adds to the mailbox path of its directory."""
+    if is_single_file or path.name.lower() == "mbox":
+        return ()
+    return _parse_path_components(path, False)
 
 
 def _apply_header_flags(

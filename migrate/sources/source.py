@@ -60,7 +60,8 @@ class SourceMessage:
 
     `original_id` is shared by the copies of one message in several folders, so that it is stored
     only once. It is empty if the source has no such ID. `thread_reference` is shared by the
-    messages of a thread, if the source knows its threads.
+    messages of a thread, if the source knows its threads. `is_remote` means that `read` downloads
+    the message from a server.
     """
 
     folder: SourceFolder
@@ -75,6 +76,14 @@ class SourceMessage:
     original_id: str = ""
     pop3: Pop3Identity = _UNKNOWN_IDENTITY
     thread_reference: str = ""
+    is_remote: bool = False
+
+    @property
+    def content_id(self) -> str:
+        """A value that remote messages share if their bytes are the same, or an empty string."""
+        if not self.is_remote or not self.original_id:
+            return ""
+        return f"{self.original_id} {self.size_bytes}"
 
 
 @dataclass(frozen=True, slots=True)
@@ -83,13 +92,21 @@ class SkippedItem:
 
     `lost` is true for mail that should have been imported, and makes the exit status 1. It is false
     for harmless items such as deleted messages or metadata files. `key` is set for a message that
-    is deferred to the next run, so that it is not treated as deleted.
+    is left to the next run, so that it is not treated as deleted or moved. `key_prefix` does the
+    same for all messages of a folder.
     """
 
     name: str
     reason: str
     lost: bool = True
     key: str = ""
+    key_prefix: str = ""
+
+
+def build_unreadable_folder(path: tuple[str, ...], reason: str) -> SkippedItem:
+    """Return the item for a folder whose messages could not all be listed."""
+    name = "/".join(path)
+    return SkippedItem(name, reason, key_prefix=f"{name}/")
 
 
 @dataclass(frozen=True, slots=True)

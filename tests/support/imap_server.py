@@ -10,7 +10,7 @@ import ssl
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 PASSWORD = "secret, ü"  # noqa: S105
 
@@ -35,6 +35,7 @@ class ScriptedMailbox:
     subscribed: bool = True
     highest_modseq: int = 1
     uid_next: int = 0  # By default, it follows the highest UID.
+    unlisted: set[int] = field(default_factory=set)  # SEARCH never finds these UIDs.
 
 
 @dataclass
@@ -60,6 +61,11 @@ class ScriptedImapServer:
     failures: dict[str, list[str]] = field(default_factory=dict)
     # The connection is closed when a FETCH requests the given item of one of these UIDs.
     aborted: dict[int, str] = field(default_factory=dict)
+    # SEARCH returns only this part of its result.
+    searched: slice = field(default_factory=lambda: slice(None))
+    # Without UIDONLY, a mailbox shows only this many of its newest messages, unless it is 0.
+    visible_max: int = 0
+    sent_bodies: list[bytes] = field(default_factory=list)
     port: int = 0
     commands: list[str] = field(default_factory=list)
 
@@ -99,6 +105,7 @@ class _ScriptedConnection:
         self._server, self._socket = server, connection
         self._file = connection.makefile("rb")
         self._mailbox, self._condstore = ScriptedMailbox(), False
+        self._is_uid_only = False
 
     def close(self) -> None:
         self._file.close()
@@ -143,7 +150,8 @@ class _ScriptedConnection:
         return "OK done" if (user, password) == ("ann@example.org", PASSWORD) else "NO wrong"
 
     def _enable(self, extensions: str) -> None:
-        self._condstore = "CONDSTORE" in extensions
+        self._condstore |= "CONDSTORE" in extensions
+        self._is_uid_only |= "UIDONLY" in extensions
         self._send(f"* ENABLED {extensions}")
 
     def _namespace(self, _: str) -> None:
@@ -172,6 +180,9 @@ class _ScriptedConnection:
         mailbox = self._server.mailboxes.get(name)
         if mailbox is None or "Closed" in name:
             return "NO [NOPERM] not yours"
+        if self._server.visible_max and not self._is_uid_only:
+            newest = list(mailbox.messages.items())[-self._server.visible_max :]
+            mailbox = replace(mailbox, messages=dict(newest))
         self._mailbox = mailbox
         self._send(f"* {len(mailbox.messages)} EXISTS")
         self._send(f"* OK [UIDVALIDITY {mailbox.uid_validity}] ")
@@ -183,8 +194,9 @@ class _ScriptedConnection:
 
     def _search(self, rest: str) -> None:
         first, last = map(int, re.findall(r"\d+", rest))
-        matching_uids = [str(uid) for uid in self._mailbox.messages if first <= uid <= last]
-        self._send(" ".join(["* SEARCH", *matching_uids]))
+        listed = sorted(self._mailbox.messages.keys() - self._mailbox.unlisted)
+        matching_uids = [str(uid) for uid in listed if first <= uid <= last]
+        self._send(" ".join(["* SEARCH", *matching_uids[self._server.searched]]))
 
     def _fetch(self, rest: str) -> str:
         uids, _, items = rest.partition(" ")
@@ -194,18 +206,16 @@ class _ScriptedConnection:
                 continue
             if uid in self._server.aborted and self._server.aborted[uid] in items:
                 raise ConnectionAbortedError
+            start = f"* {uid} UIDFETCH (" if self._is_uid_only else f"* 1 FETCH (UID {uid} "
             if "BODY" not in items:
                 size = f"RFC822.SIZE {len(mail.raw)}"
                 date = f'INTERNALDATE "{mail.date}"'
-                self._send(
-                    f"* 1 FETCH (UID {uid} FLAGS ({mail.flags}) {date} {size}{mail.extra_items})"
-                )
+                self._send(f"{start}FLAGS ({mail.flags}) {date} {size}{mail.extra_items})")
             elif uid in self._server.refused:
                 return "NO [SERVERBUG] cannot read it"
             else:
-                self._send(
-                    f"* 1 FETCH (UID {uid} BODY[] {{{len(mail.raw)}}}", b"\r\n" + mail.raw, b")\r\n"
-                )
+                self._server.sent_bodies.append(mail.raw)
+                self._send(f"{start}BODY[] {{{len(mail.raw)}}}", b"\r\n" + mail.raw, b")\r\n")
         if self._server.unsolicited:
             self._send(self._server.unsolicited)
         return "OK done"

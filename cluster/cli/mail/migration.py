@@ -38,6 +38,14 @@ SourceOption = Annotated[
 PasswordFileOption = Annotated[
     Path | None, typer.Option(help="File that contains the IMAP password.")
 ]
+TokenFileOption = Annotated[
+    Path | None,
+    typer.Option(help="File that contains an OAuth access token. It is read at each login."),
+]
+CacheOption = Annotated[
+    Path | None,
+    typer.Option(help="File in which the comparison notes its IMAP downloads, so that it resumes."),
+]
 SieveOption = Annotated[
     str, typer.Option(metavar="PATH", help="Where the Sieve scripts of each user are.")
 ]
@@ -101,6 +109,8 @@ async def move(
     ] = False,
     password_file: PasswordFileOption = None,
     password_stdin: PasswordStdinOption = False,
+    token_file: TokenFileOption = None,
+    cache: CacheOption = None,
     state: Annotated[
         str, typer.Option(metavar="PATH", help="The --state of the earlier imports.")
     ] = "",
@@ -128,12 +138,12 @@ async def move(
 
     if bool(source) == no_import:
         raise SettingsError("specify either --from or --no-import")
-    password = _read_password(password_file, from_stdin=password_stdin)
+    password = _read_password(password_file, token_file, from_stdin=password_stdin)
     run = MigrationRun(session, await load_admin_context(session), wait, dry_run=dry_run)
     if no_import:
         await run.move_without_import(accounts, allows_skipped=allow_skipped)
     else:
-        options = OldServerOptions(source, sieve, password, password_file, state)
+        options = OldServerOptions(source, sieve, password, password_file, state, token_file, cache)
         await run.move(accounts, options, allows_skipped=allow_skipped)
     run.report()
 
@@ -151,6 +161,8 @@ async def compare(
     match: bulk.MatchOption = None,
     password_file: PasswordFileOption = None,
     password_stdin: PasswordStdinOption = False,
+    token_file: TokenFileOption = None,
+    cache: CacheOption = None,
     sieve: SieveOption = "",
     missing_only: Annotated[
         bool,
@@ -174,14 +186,14 @@ async def compare(
         raise SettingsError("specify either accounts, --all or --match")
     if not source:
         raise SettingsError("--from is empty", "specify a Maildir or an IMAP URL")
-    password = _read_password(password_file, from_stdin=password_stdin)
+    password = _read_password(password_file, token_file, from_stdin=password_stdin)
     if pattern is not None:
         accounts = await bulk.require_accounts(session, pattern)
     await compare_accounts(
         session,
         await load_admin_context(session),
         accounts or [],
-        OldServerOptions(source, sieve, password, password_file),
+        OldServerOptions(source, sieve, password, password_file, "", token_file, cache),
         skips_new_users=pattern is not None,
         missing_only=missing_only,
     )
@@ -227,8 +239,9 @@ async def finish(
     session.print_result(line, {"domain": record.name}, dry=dry_run)
 
 
-def _read_password(password_file: Path | None, *, from_stdin: bool) -> str:
+def _read_password(password_file: Path | None, token_file: Path | None, *, from_stdin: bool) -> str:
     """Return the password from standard input, or an empty string if it is given otherwise."""
-    if from_stdin and password_file:
-        raise SettingsError("--password-stdin cannot be combined with --password-file", "omit one")
+    if from_stdin and (password_file or token_file):
+        problem = "--password-stdin cannot be combined with --password-file or --token-file"
+        raise SettingsError(problem, "omit one")
     return read_password_line() if from_stdin else ""

@@ -13,7 +13,7 @@ from mailraft.cluster.cli.mail.import_account import ImportOptions, import_accou
 from mailraft.cluster.errors import SettingsError
 from mailraft.cluster.volumes.commands import check_temporary_files
 from mailraft.migrate.comparison.account import AccountComparison, compare_account
-from mailraft.migrate.comparison.digests import ContentDigests
+from mailraft.migrate.comparison.digests import ContentDigests, DigestFile
 from mailraft.migrate.document_files import list_companion_files
 from mailraft.migrate.imports.documents import find_document_file
 from mailraft.migrate.imports.report import ImportReport
@@ -34,6 +34,8 @@ class OldServerOptions:
     password: str = field(repr=False)
     password_file: Path | None
     state: str = ""
+    token_file: Path | None = None
+    cache: Path | None = None
 
 
 class OldMailboxes:
@@ -47,10 +49,12 @@ class OldMailboxes:
         self._scripts = _expand(options.sieve, names)
         self._password = options.password
         self._password_file = options.password_file
-        self._digests = ContentDigests()
+        self._token_file = options.token_file
+        downloads = DigestFile(options.cache, options.location) if options.cache else None
+        self._digests = ContentDigests(downloads)
         if "://" in options.location and not options.password:
             # A prompt or a pipe yields the password only once. A token is read for every login.
-            secret = obtain_secret("the old server", options.password_file, None)
+            secret = obtain_secret("the old server", options.password_file, options.token_file)
             if isinstance(secret, str):
                 self._password = secret
 
@@ -73,7 +77,7 @@ class OldMailboxes:
             dialect=None,
             password=self._password,
             password_file=self._password_file,
-            token_file=None,
+            token_file=self._token_file,
             no_sieve=False,
             uidl_options=None,
             must_continue=True,
@@ -95,7 +99,7 @@ class OldMailboxes:
         script_path = self._find_script_path(name)
         scripts = read_scripts(script_path, may_be_empty=True) if script_path else None
         if "://" in location:
-            server = open_server(location, self._password_file, None, self._password)
+            server = open_server(location, self._password_file, self._token_file, self._password)
             with closing(server):
                 return await compare_account(client, name, server, scripts, self._digests)
         path = Path(location)

@@ -19,7 +19,7 @@ from mailraft.cluster.errors import (
 from mailraft.cluster.ops.certs import authority
 from mailraft.migrate.imports.importer import Importer
 from mailraft.migrate.imports.state import ImportState
-from mailraft.migrate.sources import imap
+from mailraft.migrate.sources import imap, imap_listing
 from mailraft.migrate.sources.source import SkippedItem, SourceFolder, SourceMessage
 
 MARCH_MS = 1267524672_000
@@ -166,7 +166,7 @@ def test_server_errors_do_not_stop_the_import() -> None:
 @pytest.mark.slow
 def test_large_folder_is_listed_in_batches(monkeypatch: pytest.MonkeyPatch) -> None:
     """Listing a folder in batches yields every message once, even with gaps between the UIDs."""
-    monkeypatch.setattr(imap, "SEARCH_BATCH_SIZE", 3)
+    monkeypatch.setattr(imap_listing, "SEARCH_BATCH_SIZE", 3)
     monkeypatch.setattr(imap, "LIST_BATCH_SIZE", 2)
     uids = [1, 2, 3, 4, 5, 9, 20, 21]
     with ScriptedImapServer(
@@ -224,14 +224,14 @@ def test_encryption(scheme: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 def test_passwords(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The password comes from the environment or a file, never from the URL, and is not echoed."""
     (tmp_path / "password").write_text(f"{PASSWORD}\n", "utf-8")
-    with ScriptedImapServer({}).run() as server:
+    with ScriptedImapServer({"INBOX": ScriptedMailbox()}).run() as server:
         url = f"imap://ann%40example.org@localhost:{server.port}"
         monkeypatch.setenv(imap.PASSWORD_VARIABLE, "wrong one")
         with pytest.raises(SettingsError, match="rejected the login of ann") as caught:
             read_items(server)
         assert "wrong one" not in str(caught.value)
         source = imap.open_server(url, tmp_path / "password")
-        assert list(source) == []
+        assert list(source) == [SourceFolder(("INBOX",), None, 7, 1)]
         source.close()
     monkeypatch.delenv(imap.PASSWORD_VARIABLE)
     with pytest.raises(SettingsError, match="no password"):

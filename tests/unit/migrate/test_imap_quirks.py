@@ -44,6 +44,7 @@ def test_unusual_folder_names() -> None:
     names = [  # The name on the wire, on the server and after the import.
         (b"todo[1", "todo[1", "todo[1"),
         (b"007", "007", "007"),
+        (b"INBOX", "INBOX", "INBOX"),
         (b"NIL", "NIL", "NIL"),
         (rb'"a \"b\" \\c"', 'a "b" \\c', 'a "b" \\c'),
         (b"{4}\r\na\r\nb", "a\r\nb", "a\r\nb"),

@@ -9,7 +9,7 @@ from unittest.mock import Mock
 
 import pytest
 from tests.unit.migrate.test_importing import NAME, run
-from tests.unit.migrate.test_reading import MAX, deliver
+from tests.unit.migrate.test_reading import MAX, deliver, make_mbox, make_message
 from tests.unit.node.services.test_node import ALICE
 
 from imap_gateway import run_single_node
@@ -127,3 +127,33 @@ async def test_an_unused_maildir_is_no_error_and_expunges_nothing(tmp_path):
         (source / "cur").rename(tmp_path / "elsewhere")
         report = await run(client, source, expunge=True)
     assert (report.gone, report.expunged, len(report.skipped)) == (1, 0, 1)
+
+
+@pytest.mark.parametrize("is_mbox", [False, True])
+async def test_mail_of_an_unreadable_folder_is_not_taken_for_moved(tmp_path, monkeypatch, is_mbox):
+    """A new copy in another folder leaves the message in its mailbox."""
+    source = tmp_path / "Maildir"
+    message = make_message("one")
+    work = source / "Work"
+    (source / "cur").mkdir(parents=True)
+    if is_mbox:
+        work.write_text(make_mbox(message))
+    else:
+        (work / "cur").mkdir(parents=True)
+        (work / "cur" / MESSAGE).write_text(message)
+    async with (
+        run_single_node(tmp_path / "node") as node,
+        AsyncClient(node, insecure=True) as client,
+    ):
+        await client.create_account(ALICE)
+        await run(client, source)
+        mailbox = await client.find_mailbox(ALICE, "Work")
+        [stored] = (await client.list_messages(ALICE, mailbox.id)).messages
+        (source / "cur" / MESSAGE).write_bytes(await client.fetch_body(ALICE, stored.id))
+        denial = Mock(side_effect=PermissionError(13, "Permission denied"))
+        if is_mbox:
+            monkeypatch.setattr(FileSource, "_read_mbox", denial)
+        else:
+            (work / "dovecot-uidlist").symlink_to("missing")
+        assert (await run(client, source, expunge=True)).skipped
+        assert [each.total_messages for each in await client.list_mailboxes(ALICE)] == [1, 1]

@@ -20,6 +20,7 @@ from mailraft.cluster.cli.mail import migration_compare
 from mailraft.cluster.cli.mail.migration_source import OldMailboxes
 from mailraft.migrate.comparison.digests import ContentDigests
 from mailraft.migrate.comparison.tables import ComparisonTables
+from mailraft.migrate.sources import imap
 
 over_imap = pytest.mark.parametrize("site", ["imap"], indirect=True)
 over_both = pytest.mark.parametrize("site", ["maildir", "imap"], indirect=True)
@@ -71,6 +72,20 @@ def site(request, tmp_path):
     uses_imap = getattr(request, "param", "") == "imap"
     with model_test.open_servers(tmp_path, uses_imap=uses_imap) as servers:
         yield ImportedSite(*servers)
+
+
+@over_imap
+def test_the_cache_and_the_token_reach_the_source(site, tmp_path, monkeypatch):
+    """A second comparison downloads nothing, and a token file takes the place of a password."""
+    assert site.compare(f"--cache {tmp_path}/cache") == []
+    monkeypatch.setattr(imap.ImapSource, "_read", Mock(side_effect=AssertionError))
+    assert site.compare(f"--cache {tmp_path}/cache") == []
+    (tmp_path / "token").write_text("t0ken")
+    options = f"--from {site.old.source} --token-file {tmp_path}/token"
+    site.new.run("migration start example.org 127.0.0.1:24 --existing-accounts not-moved")
+    for command in ("compare", f"move --wait 0 --state {tmp_path}/state"):
+        result = site.new.try_run(f"migration {command} {ACCOUNT} {options}")
+        assert "neither OAUTHBEARER nor XOAUTH2" in " ".join(result.output.split())
 
 
 @over_both
