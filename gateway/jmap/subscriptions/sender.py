@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 import base64
 import logging
+import math
+import time
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
 from typing import Final, Literal, NamedTuple
@@ -25,6 +27,7 @@ from mailraft.gateway.jmap.subscriptions.records import (
 from mailraft.gateway.jmap.subscriptions.services import find_service, get_origin
 from mailraft.gateway.jmap.subscriptions.topics import MESSAGE_TTL_S
 from mailraft.gateway.jmap.subscriptions.vapid import VapidKey, provide_key
+from mailraft.mime import dates
 from mailraft.wire import feature_levels
 from mailraft.wire.fairness.slots import FairSlots
 
@@ -34,6 +37,7 @@ REQUEST_TIMEOUT_S = 10.0
 TURN_TIMEOUT_S: Final = 30.0
 REQUESTS_PER_SERVICE_MAX = 64
 REQUESTS_PER_ACCOUNT_MAX: Final = 2  # This applies to each service.
+_DATE_MAX_CHARS: Final = 64
 _AUTH_BYTES: Final = 16
 _POINT_BYTES: Final = 65
 
@@ -174,8 +178,20 @@ def _interpret(response: aiohttp.ClientResponse) -> PushResult:
         return PushResult("accepted")
     if response.status in (404, 410):
         return PushResult("gone")
-    delay = response.headers.get("Retry-After", "")
-    return PushResult("refused", int(delay[:9]) if delay.isdecimal() else 0)
+    return PushResult("refused", parse_retry_after_s(response.headers))
+
+
+def parse_retry_after_s(fields: Mapping[str, str]) -> int:
+    """Return the delay in Retry-After, which may be a date (RFC 9110 section 10.2.3), or 0."""
+    value = fields.get("Retry-After", "")
+    if value.isdecimal():
+        return int(value[:9])
+    retry_ms = dates.parse_time_ms(value[:_DATE_MAX_CHARS])
+    if retry_ms is None:
+        return 0
+    # The clock of the service may differ from that of the gateway.
+    now_ms = dates.parse_time_ms(fields.get("Date", "")[:_DATE_MAX_CHARS]) or time.time() * 1000
+    return max(0, math.ceil((retry_ms - now_ms) / 1000))
 
 
 def _encrypt(body: bytes, keys: Mapping[str, str]) -> bytes:

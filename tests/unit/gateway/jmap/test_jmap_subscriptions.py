@@ -497,3 +497,21 @@ async def test_subscriptions_are_off_by_default(site, services, user):
     assert limits.VAPID not in (await user.read_session())["capabilities"]
     assert (await user.create(KIND, PushDevice(services[0]).describe()))["type"] == "forbidden"
     await site.api.stop_gateway(gateway)
+
+
+@pytest.mark.parametrize(
+    ("value", "delay_s"),
+    [
+        ("600", 600),
+        ("Sun, 06 Nov 1994 08:59:37 GMT", 600),
+        ("Sunday, 06-Nov-94 08:59:37 GMT", 600),
+        ("Sun Nov  6 08:59:37 1994", 600),
+        ("Sun, 06 Nov 1994 08:00:00 GMT", 0),
+        ("soon", 0),
+    ],
+)
+def test_retry_after_may_be_a_date(value, delay_s):
+    """A date counts from the service's own time if the response has one."""
+    fields = {"Retry-After": value, "Date": "Sun, 06 Nov 1994 08:49:37 GMT"}
+    assert sender.parse_retry_after_s(fields) == delay_s
+    assert sender.parse_retry_after_s({"Retry-After": "Fri, 01 Jan 2100 00:00:00 GMT"}) > 3_600
