@@ -444,6 +444,11 @@ class Gateway:
         grpc_failure = self._grpc.find_failure(is_registered=self._session_control.is_registered)
         return {"cluster": failure, "grpc": grpc_failure}
 
+    def describe_relay_problem(self) -> str:
+        """Return the problem with the SMTP relay that needs the operator, or an empty string."""
+        sender = self._outbox.sender
+        return "" if sender is None else sender.health.describe_problem()
+
     async def is_hosted(self, domain: str) -> bool:
         """Return whether the cluster hosts a domain. Raises MailraftError if that is unknown."""
         await self._gate.check()

@@ -37,6 +37,7 @@ _INTERNAL_CALLS = (
     "PollAlarms",
     "RecordLogin",
     "ReportCertificates",
+    "ReportRelayProblem",
     "ReportSendingLimit",
     "UnregisterGateway",
     "WatchFeedRange",

@@ -213,6 +213,8 @@ CLUSTER_RESTORE = 10
 UNIQUE_IDS = 10
 # Tombstones are archived, and leaders remove what deleted accounts and aliases have left behind.
 LEFTOVERS = 10
+# A reply can join the thread of a message that has no Message-ID.
+ANSWERED_MESSAGES = 10
 
 # A node sends its feature level under this key in the response to a Hello.
 _METADATA_KEY = "mailraft-feature-level"
@@ -424,6 +426,7 @@ GATED: Mapping[str, int] = MappingProxyType(
         "mailraft.internal.v1.DeleteMailbox.keep_tombstone": MAILBOX_TOMBSTONES,
         "mailraft.internal.v1.MailboxTombstone": MAILBOX_TOMBSTONES,
         "mailraft.internal.v1.DivergencePointRecord": DIVERGENCE_POINTS,
+        "mailraft.internal.v1.AppendItem.answered_message": ANSWERED_MESSAGES,
         "mailraft.internal.v1.CreateAccount.first_message": UNIQUE_IDS,
         "mailraft.internal.v1.CreateAccount.first_mailbox": UNIQUE_IDS,
         "mailraft.internal.v1.DeleteAccount.record_next_mailbox": UNIQUE_IDS,
@@ -533,6 +536,7 @@ UNGATED: Mapping[str, str] = MappingProxyType(
         "mailraft.internal.v1.BackupService.RecordStatus": "the status only raises alarms",
         "mailraft.internal.v1.ReportResponse.backup_status": "it only raises alarms",
         "mailraft.v1.AdminService.PollAlarms": "without it, a gateway mails no alarms",
+        "mailraft.v1.AdminService.ReportRelayProblem": "it only raises an alarm",
         "mailraft.v1.AdminService.ReportCertificates": "it only raises alarms",
         "mailraft.internal.v1.ReportResponse.limited_accounts": "it only raises an alarm",
         "mailraft.internal.v1.ReportResponse.full_suppression_lists": "it only raises an alarm",

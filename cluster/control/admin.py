@@ -18,6 +18,7 @@ from mailraft.cluster.control.metagroup import MetaGroup, compute_fingerprint
 from mailraft.cluster.control.moves import UNAPPLIED_ENTRIES_MAX, count_unapplied_entries
 from mailraft.cluster.control.observed import ClusterObservation
 from mailraft.cluster.control.overview import build_overview
+from mailraft.cluster.control.relay_alarms import RelayReports
 from mailraft.cluster.control.safe_to_stop import check_stop
 from mailraft.cluster.control.topology.witnesses import select_shard_nodes
 from mailraft.cluster.control.topology.zones import PlacementError, PlacementNode, Topology
@@ -43,6 +44,7 @@ class AdminHandlers:
     def __init__(self, meta: MetaGroup, controller: Controller, jobs: JobHandlers) -> None:
         self._meta, self._controller, self._jobs = meta, controller, jobs
         self._certificates = CertificateReports()
+        self._relays = RelayReports()
         self._alarm_mail = AlarmMailLease()
 
     def service(self) -> BoundService:
@@ -55,6 +57,7 @@ class AdminHandlers:
         status = build_overview(observed)
         now_ms = time.time_ns() // 1_000_000
         status.alarms.extend(self._certificates.iter_alarms(observed.map.revocations, now_ms))
+        status.alarms.extend(self._relays.iter_alarms())
         return status
 
     async def PollAlarms(
@@ -75,6 +78,14 @@ class AdminHandlers:
         reporter = f"{access.get_caller()}/{request.reporter_id}"
         self._certificates.record(reporter, request.certificates)
         return admin_pb2.ReportCertificatesResponse()
+
+    async def ReportRelayProblem(
+        self, request: admin_pb2.ReportRelayProblemRequest, call: HandlerCall
+    ) -> admin_pb2.ReportRelayProblemResponse:
+        validate.check_size(request.reporter_id, "reporter_id", PROCESS_ID_MAX_BYTES)
+        self._meta.check_leader()
+        self._relays.record(f"{access.get_caller()}/{request.reporter_id}", request.problem)
+        return admin_pb2.ReportRelayProblemResponse()
 
     async def CheckSafeToStop(
         self, request: admin_pb2.CheckSafeToStopRequest, call: HandlerCall

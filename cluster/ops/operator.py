@@ -121,6 +121,11 @@ class AdminClient:
         )
         await self._call(lambda to: _Admin(to).ReportCertificates, request)
 
+    async def report_relay_problem(self, reporter_id: str, problem: str) -> None:
+        """Replace the problem that a gateway has with its SMTP relay."""
+        request = admin_pb2.ReportRelayProblemRequest(reporter_id=reporter_id, problem=problem)
+        await self._call(lambda to: _Admin(to).ReportRelayProblem, request)
+
     async def newest_map(self, *, deadline_s: float = DEADLINE_S) -> cluster_pb2.ClusterMap:
         """Fetch a cluster map that includes every change committed before this call."""
         epoch = (await self._fetch_settings()).epoch

@@ -213,6 +213,12 @@ RUNBOOKS: Mapping[str, AlarmRunbook] = {
         ("mailraft backup prune --store STORE --keep 14 --dry-run",),
         "docs/backup.md#alarms",
     ),
+    "relay-failing": AlarmRunbook(
+        "Correct the settings of the SMTP relay, or ask its provider why it refuses the account. "
+        "Deferred mail then leaves by itself, but failed mail must be sent again.",
+        ("mailraft doctor --only services", "mailraft queue list"),
+        "docs/outgoing-mail.md#retries-and-failures",
+    ),
     "sending-limit": AlarmRunbook(
         "Ask the user, or look for the account in Postfix's log. If its password was stolen, "
         "disable the account, change the password and check its Sieve script. Otherwise raise its "

@@ -10,6 +10,7 @@ from functools import cached_property
 
 from mailraft.cluster.control import damage
 from mailraft.cluster.control.certificate_alarms import is_early_warning
+from mailraft.cluster.control.relay_alarms import RELAY_ALARM
 from mailraft.cluster.errors import ClusterError, ExitCode
 from mailraft.cluster.ops.damage_reports import fetch_damage
 from mailraft.cluster.ops.nodes import NodePool, NodeResponses, find_leaders
@@ -33,7 +34,8 @@ def is_fault(alarm_id: str) -> bool:
     """Return whether an alarm makes the cluster unhealthy."""
     # A limit that refuses mail works as intended, and any user can reach it. The early warning of
     # a certificate lasts for weeks, in which rolling restarts must still see a healthy cluster.
-    return alarm_id != LIMIT_ALARM and not is_early_warning(alarm_id)
+    # A relay is no part of the cluster, and new settings for it need such a restart.
+    return alarm_id not in (LIMIT_ALARM, RELAY_ALARM) and not is_early_warning(alarm_id)
 
 
 class ResourceNotFoundError(ClusterError):

@@ -26,11 +26,13 @@ from mailraft.cluster.process.compose import (
 from mailraft.cluster.process.frontend import choose_pseudonyms, load_server_tls
 from mailraft.cluster.process.login_backends import build_login_options
 from mailraft.cluster.process.process_metrics import MailCertificateCollector
+from mailraft.cluster.process.relay_monitor import RelayMonitor
 from mailraft.cluster.process.settings import GatewaySettings
 from mailraft.cluster.process.settings.fields import read_secret, require_extra
 from mailraft.cluster.process.settings.gateway.postfix import parse_quota_grace
 from mailraft.cluster.process.sieve_settings import build_sieve_limits, build_sieve_settings
 from mailraft.cluster.process.smtp_relay import load_smtp_relay
+from mailraft.common.background import BackgroundTask
 from mailraft.common.process_tasks import start_task
 from mailraft.gateway.auth.logins import LoginAttempt
 from mailraft.gateway.common.quota_grace import QuotaGrace
@@ -140,10 +142,23 @@ class GatewayProcess:
         self._gateway = Gateway(self._client, options)
         self._cleanups = AsyncExitStack()
         self._alarm_mailer: AlarmMailer | None = None
-        if settings.alarm_address and options.smtp_relay is not None:
-            self._alarm_mailer = self._build_alarm_mailer(settings, options.smtp_relay)
+        self._tasks: list[BackgroundTask] = []
+        if options.smtp_relay is not None:
+            self._prepare_alarms(settings, options.smtp_relay)
 
-    def _build_alarm_mailer(self, settings: GatewaySettings, relay: SmtpRelay) -> AlarmMailer:
+    def _prepare_alarms(self, settings: GatewaySettings, relay: SmtpRelay) -> None:
+        server, *fallbacks = settings.servers
+        admin = AdminClient(server, load_credentials(settings), fallbacks=fallbacks)
+        self._cleanups.push_async_exit(admin)
+        monitor = RelayMonitor(self._gateway.describe_relay_problem, admin.report_relay_problem)
+        self._tasks.append(monitor.declare_task())
+        if settings.alarm_address:
+            self._alarm_mailer = self._build_alarm_mailer(settings, relay, admin)
+            self._tasks.append(self._alarm_mailer.declare_task())
+
+    def _build_alarm_mailer(
+        self, settings: GatewaySettings, relay: SmtpRelay, admin: AdminClient
+    ) -> AlarmMailer:
         domain = settings.domains[0] if settings.domains else settings.name
         try:
             sender = to_smtp_address(
@@ -157,9 +172,6 @@ class GatewayProcess:
         audit_file = settings.audit_file
         file = AlarmStateFile(None if audit_file is None else audit_file.parent / DIRECTORY_NAME)
         self._cleanups.callback(file.close)
-        server, *fallbacks = settings.servers
-        admin = AdminClient(server, load_credentials(settings), fallbacks=fallbacks)
-        self._cleanups.push_async_exit(admin)
         return AlarmMailer(route, file, admin.poll_alarms, self._gateway.is_hosted)
 
     def _is_outside_recipient(self, key: str) -> bool:
@@ -181,8 +193,8 @@ class GatewayProcess:
         for warning in self._warnings:
             log.warning("unsafe setting: %s", warning)
         addresses = await self._gateway.start()
-        if self._alarm_mailer is not None:
-            task = start_task(self._alarm_mailer.declare_task())
+        for each in self._tasks:
+            task = start_task(each)
             self._cleanups.push_async_callback(asyncio.wait, [task])
             self._cleanups.callback(task.cancel)
         return " ".join(f"{name}={address}" for name, address in addresses.items())

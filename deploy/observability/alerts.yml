@@ -389,7 +389,17 @@ groups:
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} defers mail because TLS with its SMTP relay or the login fails"
+          summary: "{{ $labels.instance }} defers mail because TLS with its SMTP relay or the login fails, or the relay blocks its account"
+
+      - alert: MailraftOutgoingMailFailing
+        expr: |
+          sum by (instance) (increase(mailraft_gateway_queue_attempts_total{kind=~"submit|smtp", outcome="failed"}[30m])) >= 10
+          and sum by (instance) (increase(mailraft_gateway_queue_attempts_total{kind=~"submit|smtp", outcome="failed"}[30m]))
+            / sum by (instance) (increase(mailraft_gateway_queue_attempts_total{kind=~"submit|smtp", outcome=~"failed|done"}[30m])) > 0.5
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "most outgoing mail of {{ $labels.instance }} fails permanently"
 
       - alert: MailraftGatewayQueueBacklog
         expr: |

@@ -315,7 +315,21 @@ tests:
         alertname: MailraftRelayAccessFailing
         exp_alerts:
           - exp_labels: {instance: g1, severity: warning}
-            exp_annotations: {summary: "g1 defers mail because TLS with its SMTP relay or the login fails"}
+            exp_annotations: {summary: "g1 defers mail because TLS with its SMTP relay or the login fails, or the relay blocks its account"}
+
+  - name: all mail of one gateway fails, some of another, and the only message of a third
+    interval: 1m
+    input_series:
+      - {series: 'mailraft_gateway_queue_attempts_total{kind="submit", outcome="failed", instance="g1"}', values: "0+2x10"}
+      - {series: 'mailraft_gateway_queue_attempts_total{kind="submit", outcome="failed", instance="g2"}', values: "0+2x10"}
+      - {series: 'mailraft_gateway_queue_attempts_total{kind="submit", outcome="done", instance="g2"}', values: "0+9x10"}
+      - {series: 'mailraft_gateway_queue_attempts_total{kind="smtp", outcome="failed", instance="g3"}', values: "0 1x9"}
+    alert_rule_test:
+      - eval_time: 10m
+        alertname: MailraftOutgoingMailFailing
+        exp_alerts:
+          - exp_labels: {instance: g1, severity: warning}
+            exp_annotations: {summary: "most outgoing mail of g1 fails permanently"}
 
   - name: old entries are retried on one gateway, one cannot poll, and one is only busy
     interval: 1m

@@ -164,7 +164,8 @@ class GatewayMetrics:
         )
         self.queue_access_failures = create_counter(
             "queue_access_failures",
-            "Attempts that were deferred because TLS with the SMTP relay or the login had failed.",
+            "Attempts that were deferred because TLS with the SMTP relay or the login had failed, "
+            "or the relay had blocked the account.",
             "kind",
         )
         self.submission_recipients = create_counter(

@@ -124,6 +124,7 @@ class OutgoingMail:
     """A composed message with its envelope. An empty `sender` is the null sender.
 
     For a redirect, `content` is only the header, and the body of the incoming message follows it.
+    `fallback_sender` replaces a null sender that the relay refuses.
     """
 
     action: OutgoingAction
@@ -131,6 +132,7 @@ class OutgoingMail:
     recipient: str
     message_id: str
     content: bytes
+    fallback_sender: str = ""
 
 
 def to_smtp_address(address: str, role: str) -> str:

@@ -129,6 +129,8 @@ class Outbox:
             attributes["8bit"] = "yes"
         if _needs_smtputf8(replace(mail, recipient="") if more_recipients else mail):
             attributes["smtputf8"] = "yes"
+        if mail.fallback_sender:
+            attributes["fallback_sender"] = mail.fallback_sender
         if return_path is not None:
             attributes["return_path"] = return_path
         await self.sender_check.sign(attributes, payload)
@@ -175,16 +177,25 @@ class Outbox:
 
     async def _submit(self, message: CheckedMessage, recipient: str) -> str:
         """Return the reply that accepts a message, or raise TemporaryError or PermanentError."""
-        assert self.sender is not None
-        envelope = RelayEnvelope(message.claim.entry.attributes["sender"], [recipient])
-        status = AttemptResults()
-        await self.sender.send(message, envelope, status)
+        attributes = message.claim.entry.attributes
+        status = await self._send(message, attributes["sender"], recipient)
+        reply = status.replies.get(recipient)
+        is_sender_refused = reply is not None and reply.is_permanent and reply.step == "MAIL"
+        if is_sender_refused and (fallback := attributes.get("fallback_sender")):
+            # Amazon SES refuses the null sender, which RFC 3834 section 3.3 does not require.
+            status = await self._send(message, fallback, recipient)
         result = status.results[recipient]
         if result.state is RecipientState.RELAYED:
             return result.detail
         reply = status.replies.get(recipient)
         reason = result.detail if reply is None else reply.describe()
         raise TemporaryError(reason) if result.state.is_pending else PermanentError(reason)
+
+    async def _send(self, message: CheckedMessage, sender: str, recipient: str) -> AttemptResults:
+        assert self.sender is not None
+        status = AttemptResults()
+        await self.sender.send(message, RelayEnvelope(sender, [recipient]), status)
+        return status
 
     async def abandon(self, claim: Claim, reason: str) -> str:
         """Store a redirected message in the INBOX if the queue holds its only copy."""

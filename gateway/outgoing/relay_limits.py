@@ -25,6 +25,12 @@ _QUOTA: Final = re.compile(
     r"|daily (user sending|sending|smtp relay( sending)?) (limit|quota) exceeded"  # Google
     r"|too many login attempts"  # Google
 )
+# Postfix uses 5.1.8 for an unknown domain of one sender, so that code needs its wording.
+_BLOCKED_ACCOUNT: Final = re.compile(
+    r"sending (paused|suspended) for |is not authorized to perform .?ses:"  # Amazon SES
+    r"|bad outbound sender|^5\.7\.(50[1-3]|705|708|750) "  # Microsoft 365
+    r"|mail relay denied|invalid credentials for relay"  # Google
+)
 _RATE: Final = re.compile(
     r"throttling failure|maximum sending rate"  # Amazon SES
     r"|sender thread limit|concurrent connections|submission rate"  # Microsoft 365
@@ -80,6 +86,12 @@ def find_throttling(code: int, text: str) -> Throttling | None:
     if is_temporary and _CONGESTION.search(text) and not _ABOUT_RECIPIENT.search(text):
         return Throttling.RATE
     return None
+
+
+def names_blocked_account(text: str) -> bool:
+    """Return whether a refusal concerns the gateway's account at the relay, and not the mail."""
+    text = _normalize(text)
+    return bool(_BLOCKED_ACCOUNT.search(text)) and not _ADDRESS_RESTRICTION.search(text)
 
 
 def names_recipient_limit(text: str) -> bool:

@@ -16,6 +16,7 @@ from dataclasses import dataclass, replace
 from typing import Final, NamedTuple
 
 from mailraft.accounts.submissions.records import RecipientState
+from mailraft.gateway.outgoing.relay_health import RelayHealth
 from mailraft.gateway.outgoing.relay_limits import names_recipient_limit
 from mailraft.gateway.outgoing.results import AttemptResults
 from mailraft.gateway.outgoing.session_cache import SessionCache
@@ -78,6 +79,7 @@ class RelaySender:
     def __init__(self, relay: SmtpRelay, hostname: str) -> None:
         self.relay = relay
         self.throttle = RelayThrottle(relay.concurrency, relay.messages_per_s)
+        self.health = RelayHealth()
         self._hostname = hostname
         self._idle = SessionCache(has_login=bool(relay.username))
 
@@ -97,11 +99,20 @@ class RelaySender:
         """
         await message.inspect()
         attempt = _RelayAttempt(message, envelope, status, self.relay.recipients_per_message)
+        entry_id = message.claim.ref.entry_id
+        try:
+            await self._run_transactions(attempt)
+        except ServiceAccessError as error:
+            self.health.observe_access_error(entry_id, str(error))
+            raise
+        self.health.observe_results(entry_id, status)
+
+    async def _run_transactions(self, attempt: _RelayAttempt) -> None:
         end_s = time.monotonic() + LAST_TRANSACTION_AFTER_S
         delays_s = list(RETRY_DELAYS_S)
         while True:
             try:
-                async with self.throttle.hold(message.check):
+                async with self.throttle.hold(attempt.message.check):
                     await self._run_transaction(attempt)
                 delays_s = list(RETRY_DELAYS_S)
             except RelayBusyError:
@@ -110,7 +121,7 @@ class RelaySender:
                 await asyncio.sleep(delays_s.pop(0) * random.uniform(0.75, 1.25))
             if not attempt.list_remaining():
                 return
-            await status.store_sent()
+            await attempt.status.store_sent()
             if time.monotonic() >= end_s:
                 raise ServiceDownError("the relay is too slow for all recipients in one attempt")
 

@@ -31,7 +31,7 @@ SenderLookup = Callable[[str], Awaitable[Collection[str]]]
 
 _DIGEST: Final = "sha256"
 _SIGNATURE: Final = "signature"
-_SIGNED_ATTRIBUTES: Final = ("sender", "recipient", "recipients", _DIGEST)
+_SIGNED_ATTRIBUTES: Final = ("sender", "fallback_sender", "recipient", "recipients", _DIGEST)
 _AUTHOR_FIELDS: Final = (b"from", b"sender", b"resent-from", b"resent-sender")
 _REDIRECTED_FROM: Final = re.compile(LOOP_FIELD.encode() + rb":\s+([^\s<>]{1,512})\r\n")
 _AUTHORS_MAX: Final = 8
@@ -79,6 +79,9 @@ class SenderCheck:
             attributes["sender"] = await _read_redirecting_user(claim) or attributes["sender"]
         if attributes["sender"]:
             await self._check_address(claim, attributes["sender"])
+        fallback = attributes.get("fallback_sender")
+        if fallback and claim.ref.account_id not in await self.find_senders(fallback):
+            del attributes["fallback_sender"]  # The null sender may still be accepted.
 
     async def read_chunks(self, claim: Claim, *, is_trusted: bool) -> AsyncGenerator[bytes, None]:
         """Yield a queued message, or raise PermanentError before its end if it must not be sent.

@@ -14,7 +14,12 @@ from typing import TYPE_CHECKING, Final, NamedTuple, cast
 import aiosmtplib
 
 from mailraft.common.tls_client import create_client_context
-from mailraft.gateway.outgoing.relay_limits import AnnouncedLimits, Throttling, find_throttling
+from mailraft.gateway.outgoing.relay_limits import (
+    AnnouncedLimits,
+    Throttling,
+    find_throttling,
+    names_blocked_account,
+)
 from mailraft.gateway.outgoing.reports import escape_utf8_address
 from mailraft.gateway.queue.handler import (
     PermanentError,
@@ -43,6 +48,7 @@ _FIRST_ERROR_CODE: Final = 400
 _SERVICE_CLOSING: Final = 421
 # These replies ask for TLS or a login (RFC 3207 section 4 and RFC 4954 section 6).
 _ACCESS_REQUIRED: Final = (530, 534, 535, 538)
+_COMMAND_MAX_BYTES: Final = 512  # RFC 5321 section 4.5.3.1.4 sets this limit.
 _ORCPT_MAX_BYTES: Final = 500  # RFC 3461 section 4.2 sets this limit.
 _ENHANCED_CODE: Final = re.compile(r"[245]\.[0-9]{1,3}\.[0-9]{1,3}(?!\S)")
 _XTEXT_SPECIAL: Final = re.compile(rb"[^!-~]|[+=]")
@@ -95,6 +101,13 @@ class SmtpReply(NamedTuple):
     def throttling(self) -> Throttling | None:
         """The kind of limit that the reply names as the reason for a refusal."""
         return find_throttling(self.code, self.text) if self.code >= _FIRST_ERROR_CODE else None
+
+    @property
+    def refuses_access(self) -> bool:
+        """Whether the reply asks for TLS or a login, or says that the account may not send."""
+        if self.code in _ACCESS_REQUIRED:
+            return True
+        return self.code >= _FIRST_ERROR_CODE and names_blocked_account(self.text)
 
     def check_not_throttled(self, reason: str = "") -> None:
         """Raise RelayBusyError, or TemporaryError if a limit concerns only the envelope sender."""
@@ -242,9 +255,8 @@ class SmtpRelay:
         if "xoauth2" not in connection.server_auth_methods:
             raise self._build_access_error("does not offer AUTH XOAUTH2")
         credentials = f"user={self.username}\x01auth=Bearer {token}\x01\x01"
-        encoded = base64.b64encode(credentials.encode())
         try:
-            response = await connection.execute_command(b"AUTH", b"XOAUTH2", encoded)
+            response = await _authenticate(connection, b"XOAUTH2", credentials)
             if response.code == aiosmtplib.SMTPStatus.auth_continue:
                 # Google sends an error as a challenge, and its reply only after an empty response.
                 response = await connection.execute_command(b"")
@@ -254,12 +266,15 @@ class SmtpRelay:
 
     async def _send_password(self, connection: aiosmtplib.SMTP) -> SmtpReply:
         # SMTP.login would try a wrong password with every mechanism, which locks an account sooner.
-        mechanisms = {"plain": connection.auth_plain, "login": connection.auth_login}
-        offered = [name for name in mechanisms if name in connection.server_auth_methods]
-        if not offered:
+        offered = connection.server_auth_methods
+        if "plain" not in offered and "login" not in offered:
             raise self._build_access_error("offers neither AUTH PLAIN nor AUTH LOGIN")
         try:
-            response = await mechanisms[offered[0]](self.username, self.password)
+            if "plain" in offered:
+                credentials = f"\0{self.username}\0{self.password}"
+                response = await _authenticate(connection, b"PLAIN", credentials)
+            else:
+                response = await connection.auth_login(self.username, self.password)
         except aiosmtplib.SMTPResponseException as error:
             return SmtpReply(error.code, error.message)
         return SmtpReply(response.code, response.message)
@@ -431,7 +446,7 @@ class SmtpSession:
         reply = SmtpReply(response.code, response.message, self._step)
         if reply.code == _SERVICE_CLOSING or reply.step != "RCPT":
             reply.check_not_throttled()
-        if reply.code in _ACCESS_REQUIRED:
+        if reply.refuses_access:
             raise ServiceAccessError(reply.describe())
         if reply.code >= _FIRST_ERROR_CODE:
             self.refusals += 1
@@ -444,6 +459,19 @@ class SmtpSession:
     def _get_transport(self) -> asyncio.WriteTransport | None:
         # The transports of uvloop have this interface, but are not instances of the class.
         return cast("asyncio.WriteTransport | None", self._connection.transport)
+
+
+async def _authenticate(
+    connection: aiosmtplib.SMTP, mechanism: bytes, credentials: str
+) -> aiosmtplib.SMTPResponse:
+    """Send credentials, after a challenge if the command would be too long (RFC 4954 section 4)."""
+    encoded = base64.b64encode(credentials.encode())
+    if len(b"AUTH %b %b\r\n" % (mechanism, encoded)) <= _COMMAND_MAX_BYTES:
+        return await connection.execute_command(b"AUTH", mechanism, encoded)
+    response = await connection.execute_command(b"AUTH", mechanism)
+    if response.code != aiosmtplib.SMTPStatus.auth_continue:
+        return response
+    return await connection.execute_command(encoded)
 
 
 def _get_domain(address: str) -> str:

@@ -10,6 +10,7 @@ import hashlib
 import re
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
+from dataclasses import replace
 from itertools import islice
 from typing import Final
 
@@ -72,10 +73,17 @@ def compose_vacation(
         fields.format_reply_fields(incoming, message_id, "vacation"),
         _format_body(action),
     ]
-    sender = ""
-    if policy.vacation_from_recipient:  # A script must not be able to choose the envelope sender.
-        sender = to_smtp_address(incoming.user_address, "address of the user")
-    return OutgoingMail("vacation", sender, recipient, message_id, b"".join(content))
+    reply = OutgoingMail("vacation", "", recipient, message_id, b"".join(content))
+    # A script must not be able to choose the envelope sender.
+    try:
+        user_address = to_smtp_address(incoming.user_address, "address of the user")
+    except NotSentError:
+        if policy.vacation_from_recipient:
+            raise
+        return reply
+    if policy.vacation_from_recipient:
+        return replace(reply, sender=user_address)
+    return replace(reply, fallback_sender=user_address)
 
 
 def list_possible_aliases(incoming: IncomingMail) -> list[str]:

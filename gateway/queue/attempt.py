@@ -91,6 +91,11 @@ async def _postpone(
         raise ClaimLostError("the entry has been changed") from None
 
 
+def remove_local_parts(text: str) -> str:
+    """Return a text in which each address has only its domain."""
+    return _LOCAL_PART.sub("*@", text)
+
+
 def _to_line(text: str) -> str:
     return "".join(each if each.isprintable() else " " for each in text[:_DETAIL_MAX_CHARS])
 
@@ -302,7 +307,7 @@ class EntryProcessor:
             delay_s,
             outcome.status,
             # A reply can quote an address, and logs must not contain the names of accounts.
-            _LOCAL_PART.sub("*@", _to_line(outcome.detail)),
+            remove_local_parts(_to_line(outcome.detail)),
             extra={"account": self._log_name(ref.account_id)},
         )
 

@@ -22,7 +22,10 @@ class ServiceDownError(TemporaryError):
 
 
 class ServiceAccessError(ServiceDownError):
-    """TLS or the login has failed. Unlike an outage, this lasts until an operator corrects it."""
+    """TLS or the login has failed, or the service has blocked the gateway's account.
+
+    Unlike an outage, this lasts until an operator corrects it.
+    """
 
 
 class PermanentError(Exception):

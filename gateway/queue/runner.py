@@ -63,7 +63,9 @@ class QueueRunner:
         self._attempt_count = 0
         self._is_poll_failing = self._is_poll_denied = False
         self._poll_failed = metrics.queue_poll_failed.labels(kind)
-        metrics.queue_access_failures.labels(kind)  # An alert must see the first increase.
+        # An alert must see the first increase.
+        metrics.queue_access_failures.labels(kind)
+        metrics.queue_attempts.labels(kind, "failed")
 
     def start(self) -> None:
         """Start the poller and the workers."""

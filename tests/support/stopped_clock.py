@@ -15,6 +15,7 @@ from mailraft.accounts.addresses import rename_guard
 from mailraft.gateway.auth import groups
 from mailraft.gateway.auth.logins import LoginManager
 from mailraft.gateway.common import admission
+from mailraft.gateway.outgoing import relay_health
 from mailraft.gateway.sessions import revocation
 from mailraft.node import server
 from mailraft.node.engine import disk_space
@@ -22,7 +23,7 @@ from mailraft.node.query_index import saver
 from mailraft.wire.caches import BudgetedTtlCache
 
 # A module may be added unless it compares its monotonic times with those of an unlisted one.
-_MODULES = (admission, disk_space, groups, rename_guard, revocation, saver, server)
+_MODULES = (admission, disk_space, groups, relay_health, rename_guard, revocation, saver, server)
 
 
 class StoppedClock:

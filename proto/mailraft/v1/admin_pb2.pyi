@@ -174,6 +174,45 @@ class PollAlarmsResponse(_message.Message):
 Global___PollAlarmsResponse: _TypeAlias = PollAlarmsResponse  # noqa: Y015
 
 @_typing.final
+class ReportRelayProblemRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    REPORTER_ID_FIELD_NUMBER: _builtins.int
+    PROBLEM_FIELD_NUMBER: _builtins.int
+    reporter_id: _builtins.str
+    """A random value of at most 64 bytes that the gateway chooses when it starts."""
+    problem: _builtins.str
+    """At most 600 printable characters for the alarm. Empty if the problem has ended."""
+    def __init__(
+        self,
+        *,
+        reporter_id: _builtins.str = ...,
+        problem: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["problem", b"problem", "reporter_id", b"reporter_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ReportRelayProblemRequest: _TypeAlias = ReportRelayProblemRequest  # noqa: Y015
+
+@_typing.final
+class ReportRelayProblemResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ReportRelayProblemResponse: _TypeAlias = ReportRelayProblemResponse  # noqa: Y015
+
+@_typing.final
 class ReportCertificatesRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 

@@ -124,6 +124,11 @@ class AdminServiceStub:
                 request_serializer=mailraft_dot_v1_dot_admin__pb2.ReportCertificatesRequest.SerializeToString,
                 response_deserializer=mailraft_dot_v1_dot_admin__pb2.ReportCertificatesResponse.FromString,
                 _registered_method=True)
+        self.ReportRelayProblem = channel.unary_unary(
+                '/mailraft.v1.AdminService/ReportRelayProblem',
+                request_serializer=mailraft_dot_v1_dot_admin__pb2.ReportRelayProblemRequest.SerializeToString,
+                response_deserializer=mailraft_dot_v1_dot_admin__pb2.ReportRelayProblemResponse.FromString,
+                _registered_method=True)
         self.PollAlarms = channel.unary_unary(
                 '/mailraft.v1.AdminService/PollAlarms',
                 request_serializer=mailraft_dot_v1_dot_admin__pb2.PollAlarmsRequest.SerializeToString,
@@ -279,6 +284,15 @@ class AdminServiceServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def ReportRelayProblem(self, request, context):
+        """Replaces the problem that one gateway has with its SMTP relay, from which the alarm
+        "relay-failing" follows. It is kept for 100 seconds. Errors: BAD_FIELD. Nodes before release
+        1.1.0 return UNIMPLEMENTED.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def PollAlarms(self, request, context):
         """Returns the alarms to a gateway that mails them, and grants one such gateway a lease. The lease
         and the ledger are kept in memory. Errors: BAD_FIELD. Nodes before release 1.1.0 return
@@ -380,6 +394,11 @@ def add_AdminServiceServicer_to_server(servicer, server):
                     servicer.ReportCertificates,
                     request_deserializer=mailraft_dot_v1_dot_admin__pb2.ReportCertificatesRequest.FromString,
                     response_serializer=mailraft_dot_v1_dot_admin__pb2.ReportCertificatesResponse.SerializeToString,
+            ),
+            'ReportRelayProblem': grpc.unary_unary_rpc_method_handler(
+                    servicer.ReportRelayProblem,
+                    request_deserializer=mailraft_dot_v1_dot_admin__pb2.ReportRelayProblemRequest.FromString,
+                    response_serializer=mailraft_dot_v1_dot_admin__pb2.ReportRelayProblemResponse.SerializeToString,
             ),
             'PollAlarms': grpc.unary_unary_rpc_method_handler(
                     servicer.PollAlarms,
@@ -873,6 +892,33 @@ class AdminService:
             '/mailraft.v1.AdminService/ReportCertificates',
             mailraft_dot_v1_dot_admin__pb2.ReportCertificatesRequest.SerializeToString,
             mailraft_dot_v1_dot_admin__pb2.ReportCertificatesResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ReportRelayProblem(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/mailraft.v1.AdminService/ReportRelayProblem',
+            mailraft_dot_v1_dot_admin__pb2.ReportRelayProblemRequest.SerializeToString,
+            mailraft_dot_v1_dot_admin__pb2.ReportRelayProblemResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -106,6 +106,11 @@ class AdminServiceStub:
     expiry follow. The list is kept for 100 seconds. Errors: BAD_FIELD. Nodes before release 1.1.0
     return UNIMPLEMENTED.
     """
+    ReportRelayProblem: _grpc.UnaryUnaryMultiCallable[_admin_pb2.ReportRelayProblemRequest, _admin_pb2.ReportRelayProblemResponse]
+    """Replaces the problem that one gateway has with its SMTP relay, from which the alarm
+    "relay-failing" follows. It is kept for 100 seconds. Errors: BAD_FIELD. Nodes before release
+    1.1.0 return UNIMPLEMENTED.
+    """
     PollAlarms: _grpc.UnaryUnaryMultiCallable[_admin_pb2.PollAlarmsRequest, _admin_pb2.PollAlarmsResponse]
     """Returns the alarms to a gateway that mails them, and grants one such gateway a lease. The lease
     and the ledger are kept in memory. Errors: BAD_FIELD. Nodes before release 1.1.0 return
@@ -182,6 +187,11 @@ class AdminServiceAsyncStub(AdminServiceStub):
     """Replaces the list of certificates that one process uses, from which the alarms about their
     expiry follow. The list is kept for 100 seconds. Errors: BAD_FIELD. Nodes before release 1.1.0
     return UNIMPLEMENTED.
+    """
+    ReportRelayProblem: _aio.UnaryUnaryMultiCallable[_admin_pb2.ReportRelayProblemRequest, _admin_pb2.ReportRelayProblemResponse]  # type: ignore[assignment]
+    """Replaces the problem that one gateway has with its SMTP relay, from which the alarm
+    "relay-failing" follows. It is kept for 100 seconds. Errors: BAD_FIELD. Nodes before release
+    1.1.0 return UNIMPLEMENTED.
     """
     PollAlarms: _aio.UnaryUnaryMultiCallable[_admin_pb2.PollAlarmsRequest, _admin_pb2.PollAlarmsResponse]  # type: ignore[assignment]
     """Returns the alarms to a gateway that mails them, and grants one such gateway a lease. The lease
@@ -364,6 +374,17 @@ class AdminServiceServicer(metaclass=_abc_1.ABCMeta):
         """Replaces the list of certificates that one process uses, from which the alarms about their
         expiry follow. The list is kept for 100 seconds. Errors: BAD_FIELD. Nodes before release 1.1.0
         return UNIMPLEMENTED.
+        """
+
+    @_abc_1.abstractmethod
+    def ReportRelayProblem(
+        self,
+        request: _admin_pb2.ReportRelayProblemRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_admin_pb2.ReportRelayProblemResponse, _abc.Awaitable[_admin_pb2.ReportRelayProblemResponse]]:
+        """Replaces the problem that one gateway has with its SMTP relay, from which the alarm
+        "relay-failing" follows. It is kept for 100 seconds. Errors: BAD_FIELD. Nodes before release
+        1.1.0 return UNIMPLEMENTED.
         """
 
     @_abc_1.abstractmethod

@@ -103,7 +103,7 @@ async def test_every_rpc_denies_other_accounts(ports: ServingPorts, port: str) -
                 assert each.startswith("PERMISSION_DENIED"), (path, account_id, each)
                 assert any(text in each for text in DENIAL_TEXTS), (path, each)
         all_accounts = "/mailraft.v1.SessionService/" in path or path.endswith(
-            ("/ListDueDocuments", "/ReportCertificates")
+            ("/ListDueDocuments", "/ReportCertificates", "/ReportRelayProblem")
         )
         if not all_accounts and not path.endswith("/UploadBlob"):
             for each in await collect_statuses(ports, port, path, method.input_type, OWN):

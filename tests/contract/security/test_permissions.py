@@ -52,7 +52,7 @@ RPCS_BY_PERMISSIONS = {
     "login provision": "GetLoginState",
     # No single permission allows these.
     "": """UpdateOutOfOffice WatchSessionQueries AnswerSessionQuery UnregisterGateway
-        ReportSendingLimit ReportCertificates""",
+        ReportSendingLimit ReportCertificates ReportRelayProblem""",
 }
 ACCEPTED = {rpc: key.split() for key, rpcs in RPCS_BY_PERMISSIONS.items() for rpc in rpcs.split()}
 OWN = "nobody@example.org"

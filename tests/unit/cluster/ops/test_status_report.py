@@ -10,6 +10,7 @@ import pytest
 
 from cli_runner import run_line
 from mailraft.cluster.control.certificate_alarms import EXPIRING_ALARM, IMMINENT_ALARM
+from mailraft.cluster.control.relay_alarms import RELAY_ALARM
 from mailraft.cluster.ops import status_report
 from mailraft.cluster.ops.runbooks import NO_RESPONSE, RUNBOOKS, find_runbook
 from mailraft.cluster.ops.status import ClusterStatus
@@ -47,7 +48,7 @@ def test_every_alarm_has_a_runbook() -> None:
     )
     source = "".join((ROOT / each).read_text() for each in files)
     kinds = re.findall(r'(?:alarms?\(|yield \(?|id=f?)\s*"([a-z-]+)["/]', source)
-    kinds += [EXPIRING_ALARM, IMMINENT_ALARM]
+    kinds += [EXPIRING_ALARM, IMMINENT_ALARM, RELAY_ALARM]
     assert {*kinds, NO_RESPONSE, FULL_LIST_ALARM, LIMIT_ALARM} == RUNBOOKS.keys()
 
 

@@ -57,6 +57,7 @@ def test_nothing_returns_to_a_sender_without_a_domain() -> None:
 
 def test_vacation_reply_has_the_fields_of_rfc_5230() -> None:
     """A reply goes from the null sender to the envelope sender, and is marked as automatic."""
+    assert compose_vacation(AWAY, build_incoming(), POLICY).fallback_sender == "alice@example.org"
     mail = compose_vacation(AWAY, build_incoming("Reply-To: eve@example.com\r\n"), POLICY)
     reply = parse(mail)
     assert (mail.sender, mail.recipient) == ("", "bob@example.net")

@@ -469,6 +469,27 @@ async def test_a_restricted_caller_sends_only_as_its_account(
     assert not any("bob@x.org" in each for each in site.relay.commands)
 
 
+@pytest.mark.parametrize(
+    ("fallback", "step", "is_sent"),
+    [("alice@x.org", "MAIL", True), ("alice@x.org", ".", False), ("bob@x.org", "MAIL", False)],
+)
+async def test_a_refused_null_sender_is_replaced(site, fallback, step, is_sent):
+    """The replacement must be an address of the account, and other refusals are final."""
+
+    async def find_senders(address):
+        return [address.partition("@")[0]]
+
+    content = b"From: alice@x.org\r\n\r\n"
+    mail = replace(REDIRECT, action="vacation", sender="", content=content)
+    await enqueue_restricted(site, site.add_gateway(), replace(mail, fallback_sender=fallback))
+    site.relay.replies = {step: ["501 Invalid MAIL FROM address provided"]}
+    site.start_gateway().sender_check.find_senders = find_senders
+    await wait_until(site.is_empty)
+    senders = [each.split()[1] for each in site.relay.commands if each.startswith("MAIL")]
+    assert senders == (["FROM:<>", "FROM:<alice@x.org>"] if is_sent else ["FROM:<>"])
+    assert site.relay.messages == ([content] if is_sent else [])
+
+
 async def test_a_restricted_gateway_sends_its_own_redirects(site: Site) -> None:
     """The gateway that has composed an entry keeps the original sender."""
     await enqueue_restricted(site, site.start_gateway(), REDIRECT)

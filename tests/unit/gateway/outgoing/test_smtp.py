@@ -9,7 +9,7 @@ import ssl
 from collections.abc import AsyncIterator
 from dataclasses import replace
 from pathlib import Path
-from unittest.mock import patch
+from unittest.mock import AsyncMock, Mock, patch
 
 import pytest
 import uvloop
@@ -182,3 +182,23 @@ async def test_login_with_xoauth2(tmp_path: Path) -> None:
     assert f"AUTH XOAUTH2 {response}" in relay.commands
     credentials = {"client_id": "id", "client_secret": PASSWORD}
     assert forms == [{"grant_type": "client_credentials", "scope": "mail", **credentials}]
+
+
+@pytest.mark.parametrize("mechanism", ["PLAIN", "XOAUTH2"])
+async def test_long_credentials_wait_for_the_challenge(tmp_path: Path, mechanism: str) -> None:
+    """No AUTH command exceeds 512 bytes, and a refused one is not followed by the secret."""
+    secret = "s" * 400
+    async with run_relay() as relay:
+        client = replace(secure_relay(relay, tmp_path, "starttls"), password=secret)
+        credentials = f"\0gateway\0{secret}"
+        if mechanism == "XOAUTH2":
+            relay.extensions += ("AUTH XOAUTH2",)
+            client = replace(client, tokens=Mock(get=AsyncMock(return_value=secret)))
+            credentials = f"user=gateway\x01auth=Bearer {secret}\x01\x01"
+        response = base64.b64encode(credentials.encode()).decode()
+        relay.replies = {"AUTH": ["504 5.5.4 no", "334 "]}
+        with pytest.raises(ServiceAccessError, match="504"):
+            await submit_and_disconnect(client)
+        assert response not in relay.commands
+        assert await submit_and_disconnect(client) == "250 queued"
+    assert relay.commands[relay.commands.index(response) - 1] == f"AUTH {mechanism}"
