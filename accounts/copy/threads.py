@@ -45,10 +45,10 @@ async def _read_existing_references(
     async for copy in target.client.iter_selected_messages(
         target.account_id, list(threads_by_copy), view=MessageView.ENVELOPE
     ):
-        index.put_thread_reference(threads_by_copy[copy.id], _choose_message_id(copy))
+        index.put_thread_reference(threads_by_copy[copy.id], choose_message_id(copy))
 
 
-def _choose_message_id(message: Message) -> str:
+def choose_message_id(message: Message) -> str:
     """Return the first ID by which a message is threaded, or "" if it has none."""
     envelope = message.derived.envelope
     ids = (envelope.message_id, *envelope.in_reply_to, *reversed(message.derived.references))

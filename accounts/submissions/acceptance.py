@@ -42,6 +42,7 @@ from mailraft.accounts.submissions.preparing import PreparedMessage, prepare_mes
 from mailraft.accounts.submissions.queueing import prepare_entry
 from mailraft.accounts.submissions.records import RecipientRecord, RecipientState, SubmissionRecord
 from mailraft.accounts.submissions.senders import SenderRules
+from mailraft.accounts.submissions.stand_in_ids import join_original
 from mailraft.client import (
     AsyncClient,
     Consistency,
@@ -266,7 +267,10 @@ class Submitter:
             )
             raw = await collect_chunks(chunks, ())
         is_redated = bool(send_at_ms or request.draft_id)
-        prepare = partial(prepare_message, raw, request, authorship, is_redated=is_redated)
+        uses_relay = self._uses_relay(access)
+        prepare = partial(
+            prepare_message, raw, request, authorship, is_redated=is_redated, uses_relay=uses_relay
+        )
         return await run_work(prepare, is_small=is_small_request() and len(raw) <= SMALL_BYTES)
 
     async def _store(
@@ -285,6 +289,8 @@ class Submitter:
         )
         item.keywords.append("$seen")
         item.internal_time_ms = record.created_ms
+        header = message.copy.header
+        await join_original(access.mail, access.account_id, request.fields, header, item)
         counter = self._get_counter(access)
         append = delivery_pb2.AppendMessagesRequest(
             account_id=access.account_id,

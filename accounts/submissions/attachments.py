@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import io
 import mimetypes
 import re
@@ -16,6 +17,7 @@ from urllib.parse import unquote
 from mailraft.client import AsyncClient
 from mailraft.mime.compose.body import AttachedFile, is_utf8
 from mailraft.mime.compose.header import MESSAGE_ID, ComposeError, check_line
+from mailraft.mime.compose.resources import HtmlReferences
 from mailraft.mime.fields import parse_parameters, split_value
 from mailraft.v1.blob_pb2 import BodyPart
 from mailraft.v1.compose_pb2 import Attachment
@@ -54,17 +56,25 @@ def check_size(size_bytes: int) -> None:
 
 
 async def load_attachments(
-    mail: AsyncClient, account_id: str, attachments: Sequence[Attachment]
+    mail: AsyncClient, account_id: str, attachments: Sequence[Attachment], html: str
 ) -> list[AttachedFile]:
-    """Return the files that a caller attaches. Raises ComposeError for an invalid one."""
+    """Return the files that a caller attaches to a message. Raises ComposeError for an invalid one.
+
+    A stored part keeps its content ID if the message's `html` refers to it.
+    """
     if len(attachments) > ATTACHMENTS_MAX:
         raise ComposeError("attachments", f"must have at most {ATTACHMENTS_MAX} entries")
+    references = HtmlReferences()
+    if html and any(each.HasField("part") for each in attachments):
+        await asyncio.to_thread(references.add_document, html, "")
     files: list[AttachedFile] = []
     for index, attachment in enumerate(attachments):
         field = f"attachments[{index}]"
         for name in ("name", "media_type", "content_id"):
             check_line(f"{field}.{name}", getattr(attachment, name), _VALUE_MAX_CHARS)
         file = await _load(mail, account_id, field, attachment, files)
+        if not references.has_content_id(file.content_id):
+            file = replace(file, content_id="")  # A mail client would hide an unused inline file.
         files.append(_describe(field, attachment, file))
         check_size(_count_bytes(files))
     return files
@@ -172,7 +182,9 @@ def _describe(field: str, attachment: Attachment, file: AttachedFile) -> Attache
     content_id = attachment.content_id.removeprefix("<").removesuffix(">")
     if content_id and not MESSAGE_ID.fullmatch(content_id):
         raise ComposeError(f"{field}.content_id", "must be printable ASCII without spaces")
-    file = replace(file, name=attachment.name or file.name, content_id=content_id)
+    file = replace(
+        file, name=attachment.name or file.name, content_id=content_id or file.content_id
+    )
     if file.media_type and not attachment.media_type:
         return file
     _, dot, extension = file.name.lower().rpartition(".")

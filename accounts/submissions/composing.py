@@ -121,7 +121,7 @@ async def _compose(
     # Another address may be that of a team, for which the personal name would be wrong.
     if not author.name and fold(author.address) == fold(authorship.address):
         author = author._replace(name=authorship.name)
-    files = await load_attachments(mail, account_id, fields.attachments)
+    files = await load_attachments(mail, account_id, fields.attachments, fields.html)
     is_small = is_small_request() and not files and not fields.HasField("original")
     build = partial(_build_outline, fields, files, is_draft=is_draft)
     outline = await run_work(build, is_small=is_small)

@@ -10,6 +10,7 @@ from contextlib import asynccontextmanager
 from typing import Final, NamedTuple
 
 from mailraft.accounts.submissions.access import AccountAccess, call_store
+from mailraft.accounts.submissions.stand_in_ids import choose_parent_id
 from mailraft.client import Consistency, MailboxRole, MessageView, errors
 from mailraft.client.ids import derive_named_id
 from mailraft.v1 import common_pb2, message_pb2, message_service_pb2
@@ -121,7 +122,11 @@ def _get_link(message: Message) -> _ParentLink:
 
 
 def _select_originals(thread: list[Message], link: _ParentLink) -> list[str]:
-    return [each.id for each in thread if each.derived.envelope.message_id == link.message_id]
+    return [each.id for each in thread if link.message_id in _list_own_ids(each)]
+
+
+def _list_own_ids(message: Message) -> tuple[str, str]:
+    return message.derived.envelope.message_id, choose_parent_id(message)
 
 
 async def _read_thread(access: AccountAccess, message: Message) -> list[Message]:

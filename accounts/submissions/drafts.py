@@ -16,6 +16,7 @@ from mailraft.accounts.submissions.composing import chooses_thread, compose, mak
 from mailraft.accounts.submissions.copies import find_copy
 from mailraft.accounts.submissions.history import check_request_time
 from mailraft.accounts.submissions.message_bytes import MessageBytes
+from mailraft.accounts.submissions.stand_in_ids import join_original
 from mailraft.client import AsyncClient, Consistency, MailboxRole, MessageView, errors
 from mailraft.v1 import change_pb2, common_pb2, delivery_pb2
 from mailraft.v1 import submission_pb2 as pb
@@ -64,6 +65,7 @@ async def save_draft(
     item = await access.build_item(message, request.request_id, is_replacement=is_replacement)
     item.keywords.extend(DRAFT_KEYWORDS)
     item.internal_time_ms = time_ms
+    await join_original(access.mail, access.account_id, request.fields, raw, item)
     append = delivery_pb2.AppendMessagesRequest(
         account_id=access.account_id,
         request_id=request.request_id,

@@ -12,6 +12,7 @@ from typing import Final
 from mailraft.accounts.submissions import reply_recipients
 from mailraft.accounts.submissions.attachments import StoredParts, collect_chunks
 from mailraft.accounts.submissions.reply_recipients import ReplyIdentity
+from mailraft.accounts.submissions.stand_in_ids import choose_parent_id, is_stand_in
 from mailraft.client import AsyncClient, MessageView
 from mailraft.mime.compose import header
 from mailraft.mime.compose.body import AttachedFile
@@ -73,8 +74,9 @@ async def add_reply(
         raw = await mail.fetch_body(account_id, reply.message_id, length=HEADER_MAX_BYTES)
         await asyncio.to_thread(reply_recipients.check_not_truncated, envelope, raw, names)
     _add_recipients(outline, envelope, identity, to_all=reply.to_all)
-    if header.MESSAGE_ID.fullmatch(envelope.message_id):
-        outline.other_fields.append(header.format_field("In-Reply-To", f"<{envelope.message_id}>"))
+    outline.other_fields.append(
+        header.format_field("In-Reply-To", f"<{choose_parent_id(original)}>")
+    )
     _link_to_original(outline, original.derived, "Re:")
 
 
@@ -90,7 +92,12 @@ def keep_thread(outline: MessageOutline, draft: Derived) -> None:
 
 def _link_to_original(outline: MessageOutline, original: Derived, prefix: str) -> None:
     envelope = original.envelope
-    ancestors = original.references or envelope.in_reply_to
+    # Sent mail can name its own ID in References.
+    ancestors = [
+        each
+        for each in original.references or envelope.in_reply_to
+        if each != envelope.message_id and not is_stand_in(each)
+    ]
     outline.other_fields.append(header.format_references([*ancestors, envelope.message_id]))
     if not outline.subject:
         has_prefix = _PREFIX_SPELLINGS[prefix].match(envelope.subject)

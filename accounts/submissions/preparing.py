@@ -10,6 +10,7 @@ from typing import Final
 from mailraft.accounts.submissions.attachments import check_size
 from mailraft.accounts.submissions.composing import ADDRESS_MAX_BYTES, Authorship, make_message_id
 from mailraft.accounts.submissions.message_bytes import MessageBytes, join_chunks
+from mailraft.accounts.submissions.stand_in_ids import is_stand_in
 from mailraft.mime.compose import submitted
 from mailraft.mime.compose.body import has_normal_lines, is_ascii, is_utf8, iter_normalized
 from mailraft.mime.compose.header import (
@@ -31,6 +32,7 @@ RECIPIENTS_MAX: Final = 1_000
 AUTHORS_MAX: Final = 8
 _AUTHOR_FIELDS: Final = ("from", "sender", "resent-from", "resent-sender")
 _RECIPIENT_FIELDS: Final = ("to", "cc", "bcc")
+_THREAD_FIELDS: Final = ("in-reply-to", "references")
 _MIME_FIELDS: Final = ("mime-version", "content-type", "content-transfer-encoding")
 
 
@@ -49,12 +51,17 @@ class PreparedMessage:
 
 
 def prepare_message(
-    raw: bytes, request: SendMessageRequest, authorship: Authorship, *, is_redated: bool
+    raw: bytes,
+    request: SendMessageRequest,
+    authorship: Authorship,
+    *,
+    is_redated: bool,
+    uses_relay: bool = False,
 ) -> PreparedMessage:
     """Return a message as it is stored and sent. Raises BadFieldError or MessageTooLargeError."""
     check_size(len(raw))
     try:
-        return _prepare(raw, request, authorship, is_redated=is_redated)
+        return _prepare(raw, request, authorship, is_redated=is_redated, uses_relay=uses_relay)
     except ComposeError as error:
         if error.field in request.DESCRIPTOR.fields_by_name:
             raise errors.BadFieldError(fields={error.field: error.problem}) from None
@@ -63,7 +70,12 @@ def prepare_message(
 
 
 def _prepare(
-    raw: bytes, request: SendMessageRequest, authorship: Authorship, *, is_redated: bool
+    raw: bytes,
+    request: SendMessageRequest,
+    authorship: Authorship,
+    *,
+    is_redated: bool,
+    uses_relay: bool,
 ) -> PreparedMessage:
     header, body_start = submitted.split_message(raw)
     if raw.find(b"\0", body_start) >= 0:
@@ -88,19 +100,34 @@ def _prepare(
     if has_long_line(header) or has_long_line(raw, body_start):
         problem = f"has a line of more than {LINE_MAX_BYTES} bytes; fold it or use quoted-printable"
         raise ComposeError("the message", problem)
-    payload = MessageBytes(submitted.remove_bcc(copy.header), copy.body)
+    message_id = _parse_message_id(header)
+    transmitted_header = _build_transmitted_header(header, message_id, uses_relay=uses_relay)
+    payload = MessageBytes(transmitted_header, copy.body)
     return PreparedMessage(
         copy=copy,
         payload=payload,
         payload_sha256=payload.compute_sha256(),
-        message_id=_parse_message_id(header),
+        message_id=message_id,
         sender=sender,
         authors=authors,
         recipients=recipients,
-        has_parent=any(
-            submitted.list_values(header, each) for each in ("in-reply-to", "references")
-        ),
+        has_parent=_has_any_field(header, _THREAD_FIELDS),
     )
+
+
+def _has_any_field(header: bytes, names: Iterable[str]) -> bool:
+    return any(submitted.list_values(header, each) for each in names)
+
+
+def _build_transmitted_header(header: bytes, message_id: str, *, uses_relay: bool) -> bytes:
+    """Return the header that the recipients get, with its empty line."""
+    if any(map(is_stand_in, submitted.list_values(header, "in-reply-to"))):
+        header = submitted.remove_fields(header, ["in-reply-to"])
+    # Amazon SES replaces the Message-ID, but keeps References, which an answer copies. A signature
+    # can cover the absence of that field.
+    if uses_relay and not _has_any_field(header, (*_THREAD_FIELDS, "dkim-signature")):
+        header += format_field("References", message_id)
+    return submitted.remove_bcc(header + b"\r\n")
 
 
 def _format_default_author(authorship: Authorship) -> str:
@@ -139,7 +166,7 @@ def lacks_charset(raw: bytes) -> bool:
 def _declare_charset(header: bytes, raw: bytes, body_start: int) -> bytes:
     """Label a UTF-8 body without MIME fields, which would count as ASCII (RFC 2045 section 5.2)."""
     # A signature can cover the absence of a field.
-    if any(submitted.list_values(header, each) for each in (*_MIME_FIELDS, "dkim-signature")):
+    if _has_any_field(header, (*_MIME_FIELDS, "dkim-signature")):
         return header
     if is_ascii(raw, body_start):
         return header

@@ -109,6 +109,7 @@ def append(context: CommandContext, command: command_pb2.Append) -> command_pb2.
             received_ms=_resolve_internal_time_ms(item, context),
             derived=item.derived,
             thread_keys=messages.deduplicate_thread_keys(context, item.thread_keys),
+            answered_message=item.answered_message,
         )
         if item.uid:
             _skip_to_uid(account, item)

@@ -25,6 +25,7 @@ class NewMessageContent(NamedTuple):
     received_ms: int
     derived: bytes
     thread_keys: Sequence[int]
+    answered_message: int = 0
 
 
 def deduplicate_thread_keys(context: CommandContext, thread_keys: Sequence[int]) -> Sequence[int]:
@@ -64,6 +65,8 @@ def store(
     if keywords:
         message.keywords.extend(keywords)
     message.thread_keys.extend(content.thread_keys)
+    if content.answered_message:
+        threads.join_answered(account, message, content.answered_message)
     add(
         account,
         message,

@@ -106,6 +106,22 @@ def join(account: AccountChange, message: record_pb2.MessageRecord) -> int:
     return thread
 
 
+def join_answered(account: AccountChange, message: record_pb2.MessageRecord, number: int) -> None:
+    """Give a new message the thread of one that has no thread keys. Call this before `join`.
+
+    Other messages are ignored, or a grantee could merge any threads by guessing message numbers.
+    """
+    txn = account.txn
+    answered = txn.read(keys.message_record(account.prefix, number), record_pb2.MessageRecord)
+    if answered is None or answered.thread_keys:
+        return
+    rows = (
+        txn.edit(keys.thread_key(account.prefix, digest), record_pb2.ThreadKeyRecord)
+        for digest in message.thread_keys[:]
+    )
+    message.thread = _link(account, answered.thread, [row for row in rows if row is not None])
+
+
 def rejoin(account: AccountChange, message: record_pb2.MessageRecord) -> None:
     """Update the thread of an undeleted message, which has missed the merges since its removal."""
     rows = []

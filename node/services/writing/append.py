@@ -80,6 +80,8 @@ async def AppendMessages(
                 raise validate.bad_field_error(field, "either content or blob_id must be set")
         if requested.thread_reference:
             _add_thread_reference(requested.thread_reference, item, field, call)
+        if requested.answered_message_id:
+            _add_answered_message(requested.answered_message_id, item, call)
         fingerprint_parts.append(
             mutations.fingerprint_placement(item.targets, item.keywords, item.internal_time_ms)
         )
@@ -146,6 +148,13 @@ def _add_thread_reference(
         )
     if call.node.cluster.feature_level >= feature_levels.THREAD_MERGES:
         threads.add_reference(item, message_id)
+
+
+def _add_answered_message(message_id: str, item: command_pb2.AppendItem, call: HandlerCall) -> None:
+    # The fingerprint omits the message for the same reason as a thread reference.
+    number = validate.parse_message_id(message_id)
+    if call.node.cluster.feature_level >= feature_levels.ANSWERED_MESSAGES:
+        item.answered_message = number
 
 
 def _choose_cause(requested: int, action: command_pb2.Append, call: HandlerCall) -> int:

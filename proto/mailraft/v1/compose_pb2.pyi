@@ -162,7 +162,9 @@ class Attachment(_message.Message):
     """A blob that was stored in the same account with UploadBlob."""
     @_builtins.property
     def part(self) -> Global___PartReference:
-        """A part of a stored message, which also provides the default name and type."""
+        """A part of a stored message, which also provides the default name and type. It keeps its
+        content ID if the HTML refers to that.
+        """
 
     def __init__(
         self,

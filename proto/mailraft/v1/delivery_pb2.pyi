@@ -498,6 +498,7 @@ class AppendItem(_message.Message):
     UID_FIELD_NUMBER: _builtins.int
     EXACT_TIME_MS_FIELD_NUMBER: _builtins.int
     THREAD_REFERENCE_FIELD_NUMBER: _builtins.int
+    ANSWERED_MESSAGE_ID_FIELD_NUMBER: _builtins.int
     blob_id: _builtins.str
     internal_time_ms: _builtins.int
     """The internal time of the message. 0 means the leader's current time."""
@@ -515,6 +516,11 @@ class AppendItem(_message.Message):
     so messages with the same value are in one thread. It is meant for copying a conversation from
     which messages are missing. Ignored below feature level 6, and in the threads that the grantee
     of single mailboxes sees.
+    """
+    answered_message_id: _builtins.str
+    """The message that this one answers. If that message mentions no Message-ID at all, this one
+    joins its thread. Ignored if it does not exist, and otherwise like thread_reference, but below
+    feature level 10.
     """
     @_builtins.property
     def content(self) -> Global___Content: ...
@@ -541,10 +547,11 @@ class AppendItem(_message.Message):
         uid: _builtins.int = ...,
         exact_time_ms: _builtins.int | None = ...,
         thread_reference: _builtins.str = ...,
+        answered_message_id: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_exact_time_ms", b"_exact_time_ms", "blob_id", b"blob_id", "content", b"content", "derived", b"derived", "exact_time_ms", b"exact_time_ms", "source", b"source"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_exact_time_ms", b"_exact_time_ms", "blob_id", b"blob_id", "content", b"content", "deleted", b"deleted", "derived", b"derived", "exact_time_ms", b"exact_time_ms", "internal_time_ms", b"internal_time_ms", "keywords", b"keywords", "source", b"source", "targets", b"targets", "thread_reference", b"thread_reference", "uid", b"uid"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_exact_time_ms", b"_exact_time_ms", "answered_message_id", b"answered_message_id", "blob_id", b"blob_id", "content", b"content", "deleted", b"deleted", "derived", b"derived", "exact_time_ms", b"exact_time_ms", "internal_time_ms", b"internal_time_ms", "keywords", b"keywords", "source", b"source", "targets", b"targets", "thread_reference", b"thread_reference", "uid", b"uid"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__exact_time_ms: _TypeAlias = _typing.Literal["exact_time_ms"]  # noqa: Y015
     _WhichOneofArgType__exact_time_ms: _TypeAlias = _typing.Literal["_exact_time_ms", b"_exact_time_ms"]  # noqa: Y015

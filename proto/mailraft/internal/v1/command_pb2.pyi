@@ -1435,6 +1435,7 @@ class AppendItem(_message.Message):
     DELETED_FIELD_NUMBER: _builtins.int
     UID_FIELD_NUMBER: _builtins.int
     ZERO_TIME_FIELD_NUMBER: _builtins.int
+    ANSWERED_MESSAGE_FIELD_NUMBER: _builtins.int
     internal_time_ms: _builtins.int
     """The internal time of the message. 0 means the time of the command."""
     derived: _builtins.bytes
@@ -1445,6 +1446,8 @@ class AppendItem(_message.Message):
     """The UID in the message's only mailbox, which must not be below UIDNEXT. 0 assigns the next UID."""
     zero_time: _builtins.bool
     """See Deliver.zero_time."""
+    answered_message: _builtins.int
+    """A message whose thread this one joins, provided that it exists and has no thread keys."""
     @_builtins.property
     def body(self) -> Global___NewBody: ...
     @_builtins.property
@@ -1474,10 +1477,11 @@ class AppendItem(_message.Message):
         deleted: _builtins.bool = ...,
         uid: _builtins.int = ...,
         zero_time: _builtins.bool = ...,
+        answered_message: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["blob", b"blob", "body", b"body", "content", b"content"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["blob", b"blob", "body", b"body", "content", b"content", "deleted", b"deleted", "derived", b"derived", "internal_time_ms", b"internal_time_ms", "keywords", b"keywords", "targets", b"targets", "thread_keys", b"thread_keys", "uid", b"uid", "zero_time", b"zero_time"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["answered_message", b"answered_message", "blob", b"blob", "body", b"body", "content", b"content", "deleted", b"deleted", "derived", b"derived", "internal_time_ms", b"internal_time_ms", "keywords", b"keywords", "targets", b"targets", "thread_keys", b"thread_keys", "uid", b"uid", "zero_time", b"zero_time"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType_content: _TypeAlias = _typing.Literal["body", "blob"]  # noqa: Y015
     _WhichOneofArgType_content: _TypeAlias = _typing.Literal["content", b"content"]  # noqa: Y015
