@@ -9,7 +9,7 @@ from pathlib import Path
 
 import debian_hosts
 
-PACKAGES = ("dovecot-imapd", "dovecot-pop3d", "dovecot-sieve")
+PACKAGES = ("dovecot-imapd", "dovecot-lmtpd", "dovecot-pop3d", "dovecot-sieve")
 VMAIL_ID = 5000
 
 
@@ -18,7 +18,7 @@ def build_dovecot_root(release: debian_hosts.Release) -> Path:
     base = debian_hosts.build_root(release)
     root = base.with_name(f"{base.name}-dovecot")
     marker = root / "complete"
-    if marker.exists():
+    if marker.exists() and marker.read_text() == " ".join(PACKAGES):
         return root
     shutil.rmtree(root, ignore_errors=True)
     subprocess.run(["cp", "--archive", base, root], check=True)
@@ -31,7 +31,7 @@ def build_dovecot_root(release: debian_hosts.Release) -> Path:
     run_in(root, "apt-get", "update")
     run_in(root, "apt-get", "install", "--yes", "--no-install-recommends", *PACKAGES)
     run_in(root, "useradd", "--uid", str(VMAIL_ID), "--user-group", "vmail")
-    marker.touch()
+    marker.write_text(" ".join(PACKAGES))
     return root
 
 

@@ -9,7 +9,7 @@ EXAMPLE_USER = "anna@example.org"
 
 
 def _read_section(title: str) -> str:
-    sections = re.split(r"(?m)^#+ ", GUIDE.read_text().replace("\\\n", " "))
+    sections = re.split(r"(?m)^#+ (?!Dovecot \d)", GUIDE.read_text().replace("\\\n", " "))
     [section] = [each for each in sections if each.startswith(title)]
     return section
 
@@ -27,9 +27,9 @@ def read_postfix_parameters() -> dict[str, str]:
     return dict(each.removeprefix("postfix.").split("=") for each in words)
 
 
-def read_dovecot_settings() -> str:
+def read_dovecot_settings(version: str) -> str:
     """Return the settings that the guide adds to the old Dovecot."""
-    return re.findall(r"(?s)```text\n(.*?)```", _read_section("2."))[0]
+    return re.findall(rf"(?s)```text\n(# Dovecot {version}\n.*?)```", _read_section("2."))[0]
 
 
 def read_replacements(product: str) -> dict[str, str]:

@@ -34,8 +34,6 @@ listen = {address}
 first_valid_uid = 1
 mail_fsync = never
 postmaster_address = postmaster@example.org
-ssl_cert = <{root}/cert.pem
-ssl_key = <{root}/key.pem
 namespace inbox {{
   inbox = yes
   separator = /
@@ -46,7 +44,16 @@ service lmtp {{
   }}
 }}
 """
-_PLAIN_DOVECOT = """\
+_FIRST_SETTINGS = {
+    "2.3": "ssl_cert = <{root}/cert.pem\nssl_key = <{root}/key.pem\n",
+    "2.4": """\
+dovecot_config_version = 2.4.0
+dovecot_storage_version = 2.4.0
+ssl_server_cert_file = {root}/cert.pem
+ssl_server_key_file = {root}/key.pem
+""",
+}
+_PLAIN_DOVECOT_2_3 = """\
 protocols = imap
 mail_location = maildir:~/Maildir
 passdb {
@@ -57,6 +64,22 @@ userdb {
   driver = passwd-file
   args = /etc/dovecot/users
   default_fields = uid=mail gid=mail home=/var/vmail/%d/%n
+}
+"""
+_PLAIN_DOVECOT_2_4 = """\
+protocols = imap
+mail_driver = maildir
+mail_path = ~/Maildir
+mail_home = /var/vmail/%{user | domain}/%{user | username}
+passdb passwd-file {
+  passwd_file_path = /etc/dovecot/users
+}
+userdb passwd-file {
+  passwd_file_path = /etc/dovecot/users
+  fields {
+    uid = mail
+    gid = mail
+  }
 }
 """
 _LOCAL_PATH = re.compile(r"/(etc/(dovecot|postfix|ssl)|opt/postfix|var/v?mail|run/dovecot)")
@@ -71,9 +94,10 @@ class OldServer:
     files: dict[str, str]
     submission: dict[str, str] = field(default_factory=dict)
     setup_commands: tuple[str, ...] = ()
+    version: str = "2.3"
 
 
-def describe_plain_server(users: list[str], aliases: str) -> OldServer:
+def describe_plain_server(users: list[str], aliases: str, version: str = "2.3") -> OldServer:
     """Return a server that has its users and aliases in text files."""
     postfix = {
         "virtual_mailbox_domains": DOMAIN,
@@ -86,13 +110,18 @@ def describe_plain_server(users: list[str], aliases: str) -> OldServer:
         "/etc/postfix/mailboxes": "".join(f"{each} yes\n" for each in users),
         "/etc/postfix/virtual": aliases,
     }
-    return OldServer(_PLAIN_DOVECOT, postfix, files)
+    dovecot = _PLAIN_DOVECOT_2_4 if version == "2.4" else _PLAIN_DOVECOT_2_3
+    return OldServer(dovecot, postfix, files, version=version)
 
 
 class MailServers:
-    """Postfix with Dovecot, and Postfix with mailraft. `root` stands for the root directory."""
+    """Postfix with Dovecot, and Postfix with mailraft. `root` stands for the root directory.
 
-    def __init__(self, root: Path) -> None:
+    With `dovecot_root`, Dovecot runs in that file system, which must also have `root`.
+    """
+
+    def __init__(self, root: Path, dovecot_root: Path | None = None) -> None:
+        self._chroot = [] if dovecot_root is None else ["chroot", str(dovecot_root)]
         root.chmod(0o755)
         self.root = root
         self.certificate = root / "cert.pem"
@@ -125,9 +154,11 @@ class MailServers:
         await self._start_new_server(stack)
 
     def _write_files(self, old: OldServer) -> None:
-        isolation = _DOVECOT.format(root=self.root, address=ADDRESSES[OLD_HOST])
+        template = _FIRST_SETTINGS[old.version] + _DOVECOT
+        isolation = template.format(root=self.root, address=ADDRESSES[OLD_HOST])
+        added = manual.read_dovecot_settings(old.version)
         files = {
-            "/etc/dovecot/dovecot.conf": isolation + old.dovecot + manual.read_dovecot_settings(),
+            "/etc/dovecot/dovecot.conf": isolation + old.dovecot + added,
             "/etc/dovecot/moved-users": "",
             **old.files,
         }
@@ -142,7 +173,7 @@ class MailServers:
             await self.run(line)
         await self.run("chmod -R a+rX .")
         command = ["dovecot", "-F", "-c", self.get_path("/etc/dovecot/dovecot.conf")]
-        dovecot = await asyncio.create_subprocess_exec(*command)
+        dovecot = await asyncio.create_subprocess_exec(*self._chroot, *command)
         stack.push_async_callback(dovecot.wait)
         stack.callback(dovecot.terminate)
         await _wait_for_port(OLD_HOST, 993)
@@ -210,6 +241,7 @@ class MailServers:
             config = self.get_path("/etc/dovecot/dovecot.conf")
             # The exit status is 68 if the user has no session.
             line = f"doveadm -c {config} {line.removeprefix('doveadm ')} || [ $? = 68 ]"
+            line = " ".join([*self._chroot, line])
         environment = dict(os.environ, SSL_CERT_FILE=str(self.certificate))
         if postfix is not None:
             environment["MAIL_CONFIG"] = str(postfix.directory / "etc")

@@ -188,13 +188,18 @@ async def read_stored(servers: MailServers) -> FinalState:
 @in_private_network("postfix", "dovecot", "mbsync", "openssl")
 async def test_ten_users_move_in_three_steps(tmp_path: Path) -> None:
     """No mail is lost, duplicated or bounced, and no mail client downloads a message twice."""
+    await move_ten_users(tmp_path, "2.3")
+
+
+async def move_ten_users(tmp_path: Path, version: str, dovecot_root: Path | None = None) -> None:
+    """Follow the guide with a version of Dovecot, and check all mail."""
     seed = int(os.environ.get("SEED") or random.randrange(2**32))
     print(f"seed {seed}, logs in {tmp_path}")
     async with AsyncExitStack() as stack:
         # The unprivileged processes of Postfix and Dovecot cannot enter pytest's directories.
         root = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="mailraft-staged-")))
-        servers = MailServers(root)
-        await servers.start(stack, describe_plain_server(USERS, format_aliases()))
+        servers = MailServers(root, dovecot_root)
+        await servers.start(stack, describe_plain_server(USERS, format_aliases(), version))
         stack.callback(servers.save_logs, tmp_path)
         flow = MailFlow(servers, seed)
         migration = StagedMigration(servers, flow)
