@@ -63,6 +63,9 @@ _GATEWAY_RIGHTS = {
     "UpdateOutOfOffice": "`a` in the whole account",
 }
 
+# The health service of grpcio lacks this RPC, so its rule only avoids a misleading denial.
+_UNIMPLEMENTED = "/grpc.health.v1.Health/List"
+
 
 def rows() -> Iterator[tuple[str, ...]]:
     """Yield one table row for each group of a service's RPCs that the same roles may call."""
@@ -71,7 +74,7 @@ def rows() -> Iterator[tuple[str, ...]]:
         service, _, name = path.partition("/")
         return ".internal." in service, service, sorted(TABLE[f"/{path}"]), name
 
-    paths = sorted((path[1:] for path in TABLE), key=order)
+    paths = sorted((path[1:] for path in TABLE if path != _UNIMPLEMENTED), key=order)
     for (service, roles), group in groupby(
         paths, key=lambda path: (path.partition("/")[0], TABLE[f"/{path}"])
     ):
