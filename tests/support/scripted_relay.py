@@ -33,17 +33,17 @@ class ScriptedRelay:
 
     async def serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         """Serve one connection."""
-        last_reply = ""
 
         async def reply(step: str, default: str) -> bool:
-            nonlocal last_reply
             if gate := self.gates.get(step):
                 self.waiting += 1
                 await gate.wait()
                 self.waiting -= 1
             text = self.replies[step].pop(0) if self.replies.get(step) else default
             writer.write(text.encode() + b"\r\n")
-            last_reply = text
+            if text.startswith("334"):  # The next line answers this challenge.
+                self.commands.append((await reader.readuntil(b"\r\n")).decode().rstrip())
+                return await reply(step, default)
             return text == default
 
         self.connections.append(writer)
@@ -60,11 +60,8 @@ class ScriptedRelay:
                 elif line == "STARTTLS":
                     if await reply(line, "220 ready"):
                         await writer.start_tls(self.tls)
-                elif line.startswith("AUTH"):
-                    while not await reply("AUTH", "235 accepted") and last_reply.startswith("334"):
-                        self.commands.append((await reader.readuntil(b"\r\n")).decode().rstrip())
                 elif line != "DATA":
-                    await reply(line[:4], "250 ok")
+                    await reply(line[:4], "235 accepted" if line[:4] == "AUTH" else "250 ok")
                 elif await reply("DATA", "354 continue"):
                     message = await read_data(reader)
                     if await reply(".", "250 queued"):

@@ -38,7 +38,7 @@ async def test_only_the_sent_copy_has_bcc(site: SendingSite) -> None:
     before, after = (await site.client.fetch_body(ANN, copy.id)).split(
         b"Bcc: hidden@remote.test\r\n"
     )
-    end_of_header = f"\r\nReferences: {sent.header_message_id}\r\n\r\n".encode()
+    end_of_header = f"\r\nReferences: <{sent.header_message_id}>\r\n\r\n".encode()
     assert await site.read_payload(sent) == (before + after).replace(b"\r\n\r\n", end_of_header, 1)
     assert await site.get(message_id=copy.id) == sent
 

@@ -90,7 +90,7 @@ async def test_a_reply_joins_an_original_without_a_usable_id(site, field, is_dra
 
 
 async def test_only_a_message_without_ids_can_be_joined_directly(site):
-    """A caller cannot merge other threads by naming their messages, and a missing one is ignored."""
+    """A caller cannot merge other threads, and a missing message is ignored."""
     [original] = await site.client.append(ANN, [ORIGINAL])
     for message_id in (original.message_id, tokens.format_message_id(999)):
         item = {"content": {"raw": b"Subject: b\n\n"}, "answered_message_id": message_id}

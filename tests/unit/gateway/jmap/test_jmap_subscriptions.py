@@ -510,7 +510,7 @@ async def test_subscriptions_are_off_by_default(site, services, user):
         ("soon", 0),
     ],
 )
-def test_retry_after_may_be_a_date(value, delay_s):
+async def test_retry_after_may_be_a_date(value, delay_s):
     """A date counts from the service's own time if the response has one."""
     fields = {"Retry-After": value, "Date": "Sun, 06 Nov 1994 08:49:37 GMT"}
     assert sender.parse_retry_after_s(fields) == delay_s
