@@ -18,6 +18,7 @@ These modules perform the I/O:
   sender     hands all checked mail to the relay, and divides its recipients among transactions
   results    collects the result for each recipient
   throttle   keeps to the rate and the concurrency of the relay
+  relay_health   notices a relay that needs the operator
   session_cache  keeps idle sessions for reuse
   access_tokens  obtains the OAuth token for the login to the relay
   smtp       opens a session with the relay, and runs its transactions

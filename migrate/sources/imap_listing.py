@@ -30,14 +30,21 @@ class FolderListing(NamedTuple):
 
 def list_folder(examine: Callable[[], FolderStatus], search: UidSearch) -> FolderListing:
     """List a folder. A disagreement is tried again, because the folder may just have changed."""
-    for _ in range(LISTINGS_MAX):
-        status = examine()
-        uids = _list_uids(status, search, continues=False)
-        count = status.get(b"EXISTS")
-        if count is None or len(uids) < count:
-            uids = _list_uids(status, search, continues=True)
-        if len(uids) == count:
-            return FolderListing(status, uids, "")
+    listing = _list_once(examine(), search)
+    for _ in range(LISTINGS_MAX - 1):
+        if not listing.problem:
+            break
+        listing = _list_once(examine(), search)
+    return listing
+
+
+def _list_once(status: FolderStatus, search: UidSearch) -> FolderListing:
+    count = status.get(b"EXISTS")
+    uids = _list_uids(status, search, continues=False)
+    if count is None or len(uids) < count:
+        uids = _list_uids(status, search, continues=True)
+    if len(uids) == count:
+        return FolderListing(status, uids, "")
     if count is None:
         return FolderListing(status, uids, "the server does not report the number of its messages")
     return FolderListing(status, uids, f"the server counts {count} messages, but lists {len(uids)}")
