@@ -19,16 +19,19 @@ QUARTERS = range(20)
     ],
 )
 def test_only_lasting_growth_counts(measure, values, grows):
+    """A measure that levels off, fluctuates or has one peak does not grow."""
     censuses = [{measure: each} if each else {} for each in values]
     assert growth.list_growing(censuses) == ([measure] if grows else [])
 
 
 def test_an_exception_covers_the_bytes_of_its_kind_only():
+    """A neighbouring prefix, and the files in a directory, are still judged."""
     assert growth.find_exception("bytes of rows shard/0x1a")
     assert not growth.find_exception("rows shard/0x1b")
     assert not growth.find_exception("files backup/chunks/#/#")
 
 
 def test_paths_that_differ_in_their_ids_have_one_kind():
+    """Otherwise each file would be a measure of its own, which never grows."""
     assert classify_path("chunks/ab/ab12cd") == classify_path("chunks/07/07f3e9") == "chunks/#/#"
     assert classify_path("data/db/000123.sst") == "data/db/#.sst"

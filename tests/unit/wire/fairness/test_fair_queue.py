@@ -387,6 +387,7 @@ def test_the_records_of_callers_and_accounts_are_bounded():
 
 
 def test_callers_that_are_long_gone_leave_the_metrics(monkeypatch):
+    """A caller with an open call stays, and one that returns continues its totals."""
     clock = SimpleNamespace(now_s=0.0, monotonic=lambda: clock.now_s)
     monkeypatch.setattr(usage, "time", clock)
     ledger = usage.UsageLedger()
