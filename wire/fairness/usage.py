@@ -86,7 +86,7 @@ class UsageLedger:
         if len(self.totals) >= CALLERS_MAX and name not in self._idle:
             name = OTHER_CALLERS
         if name not in self.totals:
-            self.totals[name] = self._idle.pop(name, None) or CallTotals(name, seen_s=now_s)
+            self.totals[name] = self._idle.pop(name, CallTotals(name, seen_s=now_s))
         return self.totals[name]
 
     def list_totals(self) -> list[CallTotals]:
