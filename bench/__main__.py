@@ -16,7 +16,7 @@ from mailraft.wire import feature_levels
 BENCHES = {
     "cold": ("cold.run", "move 5 GB of mail to SeaweedFS, with kills (about 30 minutes)"),
     "compare": ("compare.run", "compare with etcd, PostgreSQL, NATS and Dovecot (50 minutes)"),
-    "deleted-accounts": ("deleted_accounts", "delays after 300,000 deletions (15 minutes)"),
+    "deleted-accounts": ("deleted_accounts", "delays after 300,000 deletions (10 minutes)"),
     "failover": ("failover", "the pause of writes after a leader fails, compared with etcd"),
     "growth": ("growth.run", "grow from one node to five, with kills (10 GiB take an hour)"),
     "imap": ("imap.beside_dovecot", "IMAP and POP3 on 10,000 messages, compared with Dovecot"),

@@ -4,6 +4,10 @@ Both have three nodes, with TLS and fsync, and the same live accounts. Each roun
 them while the processes of the other are suspended. One sender delivers without a pause, for three
 periods of the nodes' most frequent scan, and the longest delivery counts. The time of
 `mailraft account list` includes the start of the command, so that of its call is shown too.
+
+Deleting all accounts through the API would take about an hour. By default, only some are deleted
+in that way. The others get copies of their tombstones while the nodes are stopped, as recent
+deletions. The copies lack the stored responses and the maintenance tasks, which expire.
 """
 
 from __future__ import annotations
@@ -14,8 +18,9 @@ import itertools
 import subprocess
 import sys
 import time
+from collections import defaultdict
 from collections.abc import Awaitable, Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from pathlib import Path
 from statistics import median
 from typing import NamedTuple
@@ -25,9 +30,15 @@ import psutil  # type: ignore[import-untyped]
 from bench import figures, harness, pairing
 from mailraft.client.ids import RequestIdGenerator
 from mailraft.cluster.local.cluster import LocalCluster
+from mailraft.internal.v1.record_pb2 import AccountTombstone
+from mailraft.node.engine import keys
+from mailraft.node.engine.store import NodeStore
+from mailraft.v1 import cluster_pb2
 from mailraft.wire.errors import CommitUnknownError, OverloadedError
+from mailraft.wire.slots import compute_slot
 
 LIVE_ACCOUNTS = [f"user-{number}@example.org" for number in range(20)]
+DELETED_ACCOUNT = "ticket-{}@example.org"
 MESSAGE = b"Subject: hello\r\n\r\n" + b"a line of text\r\n" * 100
 CHURN_TASKS = 200
 OVERLOAD_PAUSE_S = 1.0
@@ -35,6 +46,7 @@ PROGRESS_ACCOUNTS = 25_000
 LISTS = 9
 DEADLINE_S = 60.0
 RATIO_AIM = 1.5
+QUICK_SIZES = (2_000, 500, 1, 1.0)
 HEADS = ("cluster", "longest delivery ms", "`account list` ms", "its call ms")
 
 _request_ids = RequestIdGenerator()
@@ -79,7 +91,7 @@ async def populate(cluster: LocalCluster, deleted_accounts: int) -> None:
 
         async def churn() -> None:
             for number in numbers:
-                account = f"ticket-{number}@example.org"
+                account = DELETED_ACCOUNT.format(number)
                 await repeat_while_overloaded(client.create_account, account)
                 await repeat_while_overloaded(client.delete_account, account)
                 if number and not number % PROGRESS_ACCOUNTS:
@@ -88,6 +100,35 @@ async def populate(cluster: LocalCluster, deleted_accounts: int) -> None:
         for account in LIVE_ACCOUNTS:
             await client.create_account(account)
         await asyncio.gather(*(churn() for _ in range(CHURN_TASKS)))
+
+
+def copy_tombstones(cluster: LocalCluster, node: int, numbers: range) -> None:
+    """Add the rows of further deleted accounts to the store of a stopped node."""
+    shards = [part.shard for part in cluster.map.slots for _ in _list_slots(part)]
+    directory = cluster.data_folder(node)
+    with closing(NodeStore.open(directory, cluster_id=cluster.map.cluster_id, node=node)) as store:
+        # This account was deleted first, so every replica has archived its tombstone.
+        slot, prefix = _locate(0)
+        stored = store.view(shards[slot]).get(keys.archived_tombstone(prefix))
+        assert stored is not None, "the first deleted account is not in the archive"
+        time_ms = AccountTombstone.FromString(stored).deleted_ms
+        rows: dict[int, list[tuple[bytes, bytes]]] = defaultdict(list)
+        for slot, prefix in map(_locate, numbers):
+            rows[shards[slot]].append((keys.archived_tombstone(prefix), stored))
+            rows[shards[slot]].append((keys.recent_deletion(time_ms, prefix), b""))
+        for shard, copies in rows.items():
+            store.load_rows(shard, keys.STATE, copies)
+        store.flush()
+
+
+def _list_slots(part: cluster_pb2.SlotRange) -> range:
+    return range(part.first_slot, part.last_slot + 1)
+
+
+def _locate(number: int) -> tuple[int, bytes]:
+    account = DELETED_ACCOUNT.format(number)
+    slot = compute_slot(account)
+    return slot, keys.account_prefix(slot, account.encode())
 
 
 def time_list_command_ms(cluster: LocalCluster) -> float:
@@ -125,13 +166,20 @@ async def measure(cluster: LocalCluster, duration_s: float) -> Delays:
     return Delays(max(deliveries_ms), median(commands_ms), median(calls_ms))
 
 
-async def compare(accounts: int, rounds: int, duration_s: float) -> dict[str, list[Delays]]:
+async def compare(
+    accounts: int, through_api: int, rounds: int, duration_s: float
+) -> dict[str, list[Delays]]:
     async with harness.local_cluster() as empty, harness.local_cluster() as aged:
         await populate(empty, 0)
-        start_s = time.monotonic()
-        await populate(aged, accounts)
-        churn_s = time.monotonic() - start_s
-        print(f"created and deleted {accounts:,} accounts in {churn_s:.0f} s", flush=True)
+        await populate(aged, through_api)
+        if through_api < accounts:
+            await asyncio.gather(empty.stop(), aged.stop())
+            for node in aged.nodes:
+                copy_tombstones(aged, node, range(through_api, accounts))
+            for cluster in (empty, aged):
+                await cluster.launch()
+                await cluster.wait_ready(harness.READY_DEADLINE_S)
+        print(f"{accounts:,} deleted accounts, {through_api:,} of them through the API", flush=True)
         pairs = {"aged": (aged, empty), "empty": (empty, aged)}
         delays: dict[str, list[Delays]] = {name: [] for name in pairs}
         for number in range(rounds):
@@ -160,10 +208,12 @@ def main(arguments: Sequence[str]) -> int:
     """Run the benchmark and print its report."""
     parser = argparse.ArgumentParser(prog="bench deleted-accounts", description=__doc__)
     parser.add_argument("--accounts", type=int, default=300_000, help="the deleted accounts")
+    parser.add_argument("--through-api", type=int, default=3_000, help="those that are not copied")
     parser.add_argument("--rounds", type=pairing.parse_rounds, default=4)
     parser.add_argument("--seconds", type=float, default=45.0, help="the time of the deliveries")
     parser.add_argument("--quick", action="store_true", help="only check that it runs")
     parsed = parser.parse_args(arguments)
-    sizes = (200, 1, 1.0) if parsed.quick else (parsed.accounts, parsed.rounds, parsed.seconds)
-    report(asyncio.run(compare(*sizes)))
+    through_api = min(parsed.through_api, parsed.accounts)
+    sizes = (parsed.accounts, through_api, parsed.rounds, parsed.seconds)
+    report(asyncio.run(compare(*(QUICK_SIZES if parsed.quick else sizes))))
     return 0
