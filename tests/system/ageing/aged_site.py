@@ -18,7 +18,6 @@ from pathlib import Path
 from unittest.mock import patch
 
 import aiohttp
-import psutil
 import pytest
 import typer.testing
 from tests.system.ageing.simulated_time import DAY_S, TASK_INTERVAL_MAX_S, SimulatedClock
@@ -57,12 +56,6 @@ class AgedProcess(ChildProcess):
         starter = (sys.executable, "-P", "-m", "tests.system.ageing.start")
         files = (str(clock.path), str(self._report))
         self._command = ("env", search_path, *starter, *files, *arguments)
-
-    async def measure_trimmed_bytes(self) -> int:
-        """Let malloc return its free memory to the kernel, and return the resident size then."""
-        os.kill(self.pid, signal.SIGUSR1)
-        await self.measure_heap()  # The process handles the signals in this order.
-        return psutil.Process(self.pid).memory_info().rss
 
     async def measure_heap(self) -> dict[str, int]:
         """Return the result of `start.measure_heap` in the process."""

@@ -86,6 +86,12 @@ def classify_path(path: Path | str) -> str:
     return _ID.sub("#", str(path))
 
 
+def classify_file(directory: Path, path: Path) -> str:
+    """Return the kind of a file. The parity of a manifest is a copy of it, and counts as such."""
+    manifest = path.with_name(path.name.replace("parity-", "MANIFEST-"))
+    return classify_path(manifest if (directory / manifest).exists() else path)
+
+
 def iter_files(directory: Path) -> Iterator[tuple[Path, int]]:
     """Yield the relative path and the size of each file. A directory counts as an empty file."""
     for path in directory.rglob("*"):
@@ -114,7 +120,8 @@ def _measure_storage(site: AgedSite) -> Counter[str]:
         directory = site.store if process is site.backup else site.cluster.folder / process.name
         with freeze(process):
             for path, size_bytes in iter_files(directory):
-                _add(census, "files", f"{process.name}/{classify_path(path)}", size_bytes)
+                kind = classify_file(directory, path)
+                _add(census, "files", f"{process.name}/{kind}", size_bytes)
             if process.name == "n1":
                 for family, key, value in read_rows(site.cluster.data_folder(1)):
                     _add(census, "rows", classify_row(family, key), len(key) + len(value))

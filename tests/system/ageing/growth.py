@@ -9,7 +9,6 @@ from fnmatch import fnmatchcase
 # The first deletions follow in the second quarter, and the deletion log keeps them for 400 days.
 SETTLING_QUARTERS = 6
 QUARTERS_MIN = 2 * SETTLING_QUARTERS
-MIB = 1 << 20
 
 # What may grow, and why. A cache that is listed here is still part of the memory of its process.
 EXCEPTIONS = {
@@ -35,6 +34,7 @@ EXCEPTIONS = {
     "items n1/*._AccountWatchStream._request_tasks": "it has at most SUBSCRIBING_MAX entries",
     "items */*.PresentedCertificates._used_s": "it has at most CERTIFICATES_MAX entries",
     "items */wire.server.rate_limits.Caller*": "idle callers go at TRACKED_CALLERS_MAX",
+    "items */*.BatchQueues._queues": "idle queues go at QUEUES_KEPT",
     "items */*._Bulkhead.baselines": "it has one entry for each method",
     "items */wire.fairness.fair_queue.FairQueue._callers": "idle callers go at TRACKED_MAX",
 }
@@ -43,8 +43,9 @@ TOLERANCES = {
     "bytes of": (1.25, 64),
     "items": (1.25, 12),  # A node gains some items when it first leads the meta group.
     "series": (1.5, 32),  # A method or an error gains its series when it first occurs.
-    "blocks": (1.05, 0),
-    "malloc bytes": (1, 8 * MIB),
+    # The caches above are not full yet, and each removed node keeps a few objects.
+    "blocks": (1.1, 0),
+    "malloc bytes": (1.25, 0),
     "resident bytes": (1.5, 0),  # The malloc arena of each thread keeps what it has once needed.
 }
 DEFAULT_TOLERANCE = (1.25, 2)

@@ -58,9 +58,6 @@ async def run(trial: Trial) -> None:
             print(f"quarter {quarter + 1} of {quarters} has ended", flush=True)
             _save(censuses, trial.options.output)
         _check_coverage(trial, churn, censuses[-1])
-        for process in site.list_lasting_processes():
-            size_bytes = await process.measure_trimmed_bytes()
-            trial.counts[f"resident bytes of {process.name} after malloc_trim"] = size_bytes
     _check_growth(trial, censuses)
 
 

@@ -2,8 +2,7 @@
 
 python -m tests.system.ageing.start CLOCK_FILE REPORT_FILE node --config ...
 
-On SIGUSR2, the process writes what its memory contains into REPORT_FILE. On SIGUSR1, it returns
-its free memory to the kernel.
+On SIGUSR2, the process writes what its memory contains into REPORT_FILE.
 """
 
 from __future__ import annotations
@@ -83,7 +82,6 @@ def main() -> None:
     clock.install()
     clock.adapt_server()
     signal.signal(signal.SIGUSR2, lambda *_: _write_report(Path(report_file)))
-    signal.signal(signal.SIGUSR1, lambda *_: ctypes.CDLL(None).malloc_trim(0))
     from mailraft.cluster.local.child import stop_with_parent  # noqa: PLC0415
 
     stop_with_parent()

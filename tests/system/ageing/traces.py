@@ -9,7 +9,7 @@ from pathlib import Path
 
 import zstandard
 from tests.system.ageing.aged_site import AgedSite
-from tests.system.ageing.census import classify_path, classify_row, freeze, iter_files, read_rows
+from tests.system.ageing.census import classify_file, classify_row, freeze, iter_files, read_rows
 
 _FRAME_START = re.compile(re.escape(zstandard.FRAME_HEADER))
 
@@ -31,9 +31,7 @@ def _search_files(directory: Path, marker: bytes) -> Iterator[str]:
     for path, size_bytes in iter_files(directory):
         content = (directory / path).read_bytes() if size_bytes else b""
         if _contains(bytes(path) + content, marker):
-            # The parity of a small manifest is a copy of it.
-            manifest = path.with_name(path.name.replace("parity-", "MANIFEST-"))
-            yield classify_path(manifest if (directory / manifest).exists() else path)
+            yield classify_file(directory, path)
 
 
 def find_traces(site: AgedSite, tag: str) -> set[str]:

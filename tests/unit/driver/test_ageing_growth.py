@@ -12,7 +12,7 @@ QUARTERS = range(20)
     [
         ("rows document/web", [6 + 2 * each for each in QUARTERS], True),
         ("rows new-in-the-second-year", [max(0, each - 7) for each in QUARTERS], True),
-        ("malloc bytes n1", [(50 + 2 * each) * growth.MIB for each in QUARTERS], True),
+        ("malloc bytes n1", [50_000_000 + 3_000_000 * each for each in QUARTERS], True),
         ("files deletion-log", [min(each, 5) for each in QUARTERS], False),
         ("rows log", [100 * (1 + each % 3) for each in QUARTERS], False),
         ("bytes of rows log", [100] * 19 + [10_000], False),
