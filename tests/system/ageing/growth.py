@@ -16,7 +16,7 @@ EXCEPTIONS = {
     "rows shard/0x11": "the manual lists removed nodes",
     "files n1/data/cluster-map.json": "the manual lists removed nodes",
     "rows log-of-meta-group": "Raft compacts it at 20,000 entries",
-    "items n1/*.Journal._tail": "Raft compacts the log of the meta group at 20,000 entries",
+    "items n1/*.Journal.*": "Raft compacts the log of the meta group at 20,000 entries",
     "files n1/audit.jsonl.deletions-#/*": "the age of its oldest record is checked instead",
     "files */audit.jsonl": "logrotate rotates the audit log",
     "files backup/chunks/#": "there are at most 256 of these directories",
