@@ -29,6 +29,7 @@ _DOCUMENT_FAMILIES = (keys._DOCUMENT, keys._DOCUMENT_CONTENT)
 _ID = re.compile(r"[A-Za-z]*[0-9][0-9A-Za-z]*|(?<!data/)\b[a-f]{2,}\b")
 # The other values of labels come from the finite vocabulary of the code.
 _LABEL_WITH_ID = re.compile(r'(?<!\ble)="[^"]*[0-9]')
+_CACHE_SIZE = re.compile(r'^mailraft_memory_used_bytes\{kind="(\w+)"\} (\S+)', re.MULTILINE)
 
 
 @contextmanager
@@ -146,6 +147,8 @@ async def _measure_process(site: AgedSite, process: AgedProcess) -> Counter[str]
         for name, labels in re.findall(r"^(\w+)(\{.*\})? ", page, re.MULTILINE):
             unit = "named series" if _LABEL_WITH_ID.search(labels) else "series"
             census[f"{unit} {process.name}/{name}"] += 1
+        for kind, value in _CACHE_SIZE.findall(page):
+            census[f"cached bytes {process.name}/{kind}"] = round(float(value))
     return census
 
 

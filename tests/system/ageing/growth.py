@@ -27,6 +27,7 @@ EXCEPTIONS = {
     "items n1/*.OutgoingHeartbeats.*": "a removed node keeps its samples until a restart",
     "items */*.ClusterTopology.nodes": "the manual lists removed nodes",
     "items */client.session.Session._states": "it has at most ACCOUNTS_MAX entries",
+    "cached bytes *": "this cache has a budget",
     "items */wire.caches.Budgeted*": "each of these caches has a budget",
     "items gateway/gateway.filtering.script_cache.*": "this cache has a budget",
     "items n1/node.query_index.*": "this cache has a budget",
