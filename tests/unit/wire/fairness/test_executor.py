@@ -29,11 +29,16 @@ def submit(executor, account, function):
 async def test_accounts_take_turns():
     """A quiet account does not wait for the whole queue of a busy one."""
     order = []
+    is_queued = threading.Event()
     with FairExecutor(1, "test") as executor:
+        # The thread would otherwise work through the queue before the quiet account has joined it.
+        calls = [submit(executor, "busy", partial(is_queued.wait, TIMEOUT_S))]
         accounts = ["busy"] * 10 + ["quiet"]
-        await asyncio.gather(*(submit(executor, e, partial(order.append, e)) for e in accounts))
+        calls += [submit(executor, each, partial(order.append, each)) for each in accounts]
+        is_queued.set()
+        await asyncio.gather(*calls)
     assert sorted(order) == accounts
-    assert order.index("quiet") <= 3
+    assert order.index("quiet") == 0
 
 
 async def test_a_thread_continues_while_the_event_loop_is_busy():
