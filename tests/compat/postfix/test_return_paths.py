@@ -91,7 +91,11 @@ async def bouncing(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Bo
         settings = {name: value for name, value in main.items() if "_tls_" not in name} | {
             "mydestination": "",
             "smtpd_discard_ehlo_keywords": "dsn",
-            "header_checks": "regexp:{ {/^Message-ID:/ REPLACE Message-ID: <new@relay.example>} }",
+            # New mail also names its own ID in References.
+            "header_checks": (
+                "regexp:{ {/^Message-ID:/ REPLACE Message-ID: <new@relay.example>},"
+                " {/^References:/ IGNORE} }"
+            ),
             "transport_maps": f"inline:{{ gone.example=smtp:[127.0.0.1]:{down_port} }}",
         }
         async with run_postfix(settings, {"mynetworks": "127.0.0.1"}) as postfix:
