@@ -1,9 +1,9 @@
-# These targets need only make, coreutils, and Python 3.11 to 3.14 with its venv module.
+# These targets need only make, coreutils, and Python 3.14 with its venv module.
 
-# Use the first suitable interpreter, unless one is given: make PYTHON=/opt/python/bin/python3.12
-# The system's interpreter is preferred. Distributions build it with profile-guided optimization,
-# and version managers do not by default, which makes every process 10 to 30 % slower.
-PYTHON ?= $(shell for p in /usr/bin/python3 python3.11 python3.12 python3.13 python3.14; do \
+# Use the first suitable interpreter, unless one is given: make PYTHON=/opt/python/bin/python3.14
+# An installed interpreter is preferred. pyenv builds Python without profile-guided optimization by
+# default, which makes every process 10 to 30 % slower.
+PYTHON ?= $(shell for p in /usr/bin/python3 /usr/local/bin/python3.14 python3.14; do \
 	$$p tools/check_python.py 2>/dev/null && { echo $$p; exit; }; done; echo python3)
 
 .SHELLFLAGS := -eu -c
@@ -43,8 +43,8 @@ help: ## list these targets
 .PHONY: venv
 venv: $(VENV) ## install the locked dependencies and mailraft into .venv
 
-# After an upgrade of the system's Python, .venv no longer finds its packages and is rebuilt.
-HAS_PIP := .venv/bin/python -c 'import pip' 2>/dev/null
+# .venv is rebuilt if its Python is unsuitable, or has changed and no longer finds its packages.
+HAS_PIP := { .venv/bin/python tools/check_python.py && .venv/bin/python -c 'import pip'; } 2>/dev/null
 ifeq ($(shell $(HAS_PIP) && echo yes),)
 .PHONY: $(DEMO_VENV)
 endif
@@ -53,7 +53,7 @@ endif
 # PYTHONDONTWRITEBYTECODE is set.
 $(DEMO_VENV): requirements.lock pyproject.toml setup.py tools/install_locked.py tools/lock_entries.py $(CORE_SOURCES)
 	@command -v "$(PYTHON)" >/dev/null || \
-		{ echo "$(PYTHON) is missing. On Debian and Ubuntu, install the package python3-venv." >&2; exit 1; }
+		{ echo "$(PYTHON) is missing. README.md says how to install Python 3.14." >&2; exit 1; }
 	@"$(PYTHON)" tools/check_python.py
 	@$(HAS_PIP) || { echo "creating .venv with $(PYTHON)"; "$(PYTHON)" -m venv --clear .venv; }
 	@echo "installing mailraft and its dependencies into .venv"
@@ -241,7 +241,7 @@ mypytree: $(VENV)
 .PHONY: lock
 lock: $(VENV) ## update requirements.lock from pyproject.toml (UPGRADE=1 for newer versions)
 	@$(BIN)/uv pip compile pyproject.toml --all-extras --group build --group lock --group site \
-		--universal --python-version 3.11 --generate-hashes --no-emit-index-url \
+		--universal --python-version 3.14 --generate-hashes --no-emit-index-url \
 		--no-emit-find-links --custom-compile-command "make lock" \
 		$(if $(UPGRADE),--upgrade) --quiet --output-file requirements.lock
 	@$(BIN)/python tools/gen_sbom.py

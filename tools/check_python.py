@@ -7,9 +7,8 @@ import importlib.util
 import platform
 import sys
 
-OLDEST = (3, 11)
 # rocksdict has no wheel for a later version.
-NEWEST = (3, 14)
+REQUIRED = (3, 14)
 
 
 def find_problem() -> str:
@@ -20,11 +19,11 @@ def find_problem() -> str:
             "A storage node needs Linux. Run the cluster in a container (deploy/container) or a "
             "Linux virtual machine. The client and the commands work here: pip install '.[cli]'"
         )
-    if not OLDEST <= sys.version_info[:2] <= NEWEST:
+    if sys.version_info[:2] != REQUIRED:
+        required = ".".join(map(str, REQUIRED))
         return (
-            f"A storage node needs Python 3.{OLDEST[1]} to 3.{NEWEST[1]}, but {sys.executable} is "
-            f"Python {version}. Install another version, such as the package python3.12 on RHEL 9, "
-            "and run: make PYTHON=python3.12"
+            f"A storage node needs Python {required}, but {sys.executable} is Python {version}. "
+            f"Install that version as README.md describes, and run: make PYTHON=python{required}"
         )
     if importlib.util.find_spec("ensurepip") is None:
         return (

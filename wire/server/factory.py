@@ -13,7 +13,7 @@ from mailraft.wire.server.interceptor import Interceptor
 log = logging.getLogger(__name__)
 
 # The polled server uses private parts of grpcio, so the extra `router` pins this version.
-TESTED_GRPCIO_VERSIONS = frozenset({"1.85.1"})
+TESTED_GRPCIO_VERSIONS = frozenset({"1.86.1"})
 
 # This is the setting `polled_server`, which applies to the whole process.
 is_polling_enabled = True

@@ -8,7 +8,7 @@ from mailraft.v1 import delivery_pb2 as mailraft_dot_v1_dot_delivery__pb2
 from mailraft.v1 import message_service_pb2 as mailraft_dot_v1_dot_message__service__pb2
 from mailraft.v1 import search_pb2 as mailraft_dot_v1_dot_search__pb2
 
-GRPC_GENERATED_VERSION = '1.85.1'
+GRPC_GENERATED_VERSION = '1.86.1'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 

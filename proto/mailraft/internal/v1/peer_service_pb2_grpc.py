@@ -7,7 +7,7 @@ from mailraft.internal.v1 import peer_service_pb2 as mailraft_dot_internal_dot_v
 from mailraft.internal.v1 import raft_pb2 as mailraft_dot_internal_dot_v1_dot_raft__pb2
 from mailraft.internal.v1 import snapshot_pb2 as mailraft_dot_internal_dot_v1_dot_snapshot__pb2
 
-GRPC_GENERATED_VERSION = '1.85.1'
+GRPC_GENERATED_VERSION = '1.86.1'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 
