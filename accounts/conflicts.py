@@ -5,18 +5,17 @@ from __future__ import annotations
 import asyncio
 import random
 from collections.abc import Awaitable, Callable
-from typing import Final, TypeVar
+from typing import Final
 
 from mailraft.wire import errors
 
 ATTEMPTS_MAX: Final = 50
 _BACKOFF_STEP_S: Final = 0.02
-_T = TypeVar("_T")
 
 
-async def retry_on_conflict(
-    name: str, attempt: Callable[[], Awaitable[_T]], *, has_etag: bool = False
-) -> _T:
+async def retry_on_conflict[T](
+    name: str, attempt: Callable[[], Awaitable[T]], *, has_etag: bool = False
+) -> T:
     """Call `attempt` until its precondition holds, or raise OverloadedError.
 
     With `has_etag`, EtagMismatchError is raised, because the etag came from a user who must

@@ -23,7 +23,7 @@ async def check_new_account(client: AsyncClient, account_id: str) -> None:
         raise errors.AccountExistsError("an account with this id already exists")
     try:
         await client.get_alias(account_id)
-    except (errors.AliasNotFoundError, errors.FeatureNotEnabledError):
+    except errors.AliasNotFoundError, errors.FeatureNotEnabledError:
         return
     raise errors.AccountExistsError("an alias with this name already exists")
 

@@ -86,7 +86,7 @@ class KeywordSpellings:
                         keep_reserved_attributes=False,
                         etag=inbox.etag,
                     )
-            except (errors.EtagMismatchError, errors.CommitUnknownError, LevelNotMetError):
+            except errors.EtagMismatchError, errors.CommitUnknownError, LevelNotMetError:
                 continue  # The next read shows which spellings were stored.
             except errors.LimitReachedError:
                 break

@@ -29,7 +29,7 @@ async def read_ranges(client: AsyncClient, account_id: str) -> dict[int, range]:
     try:
         members = json.loads(found[DOCUMENT].content)
         return {int(key): range(*each) for key, each in members.items()}
-    except (AttributeError, LookupError, TypeError, ValueError):
+    except AttributeError, LookupError, TypeError, ValueError:
         return {}
 
 

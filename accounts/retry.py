@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from typing import Any, TypeVar
+from typing import Any
 
 from mailraft.client import LevelNotMetError, errors
 from mailraft.v1 import error_pb2
 
-T = TypeVar("T")
 _RESOLVE_DEADLINE_S = 60.0
 # These errors are results of the write itself, so they prove that it was not applied.
 _REJECTIONS = (
@@ -23,7 +22,7 @@ _REJECTIONS = (
 )
 
 
-async def write_once(call: Callable[..., Awaitable[T]], *args: Any, **options: Any) -> T:
+async def write_once[T](call: Callable[..., Awaitable[T]], *args: Any, **options: Any) -> T:
     """Call a write method of the store client, and return its result.
 
     A mail client that gets an error sends its message again, which would store it twice if the
@@ -45,7 +44,7 @@ async def write_once(call: Callable[..., Awaitable[T]], *args: Any, **options: A
             raise unknown from error
 
 
-async def _accept_commit(write: Awaitable[T]) -> T:
+async def _accept_commit[T](write: Awaitable[T]) -> T:
     """Return the result of a committed write, even if too few replicas have acknowledged it."""
     try:
         return await write

@@ -15,7 +15,7 @@ from collections.abc import Awaitable, Callable, Collection, Sequence
 from dataclasses import dataclass
 from functools import partial
 from itertools import islice
-from typing import Final, Generic, Literal, NamedTuple, TypeAlias, TypeVar
+from typing import Final, Literal, NamedTuple
 
 from mailraft.accounts.addresses.directory import DirectoryEntry
 from mailraft.client import AsyncClient, Consistency
@@ -47,9 +47,8 @@ TIMEOUT_MESSAGE: Final = (
     "restart or a change of leader, so try again"
 )
 
-Item = TypeVar("Item")
-Kinds: TypeAlias = "Collection[account_pb2.NameKind.ValueType]"
-AccountOrder: TypeAlias = Literal["name", "size", "fullness"]
+type Kinds = "Collection[account_pb2.NameKind.ValueType]"
+type AccountOrder = Literal["name", "size", "fullness"]
 _USAGE_ORDERS: Final = {
     "name": account_pb2.USAGE_ORDER_UNSPECIFIED,
     "size": account_pb2.USAGE_ORDER_BYTES,
@@ -76,7 +75,7 @@ ANY_USAGE: Final = UsageSelection()
 
 
 @dataclass(frozen=True, slots=True)
-class NamePage(Generic[Item]):
+class NamePage[Item]:
     """One page of results. `next_after` requests the next page, and is empty on the last one.
 
     `total` counts all names of the requested kinds and domains, whether or not they match the text.
@@ -309,7 +308,7 @@ async def _query_all_shards(
     raise errors.StaleRouteError("the search cannot obtain the current cluster map")
 
 
-async def _read_items(
+async def _read_items[Item](
     page: NamePage[str], read: Callable[[str], Awaitable[Item]]
 ) -> NamePage[Item]:
     """Read what the names of a page stand for, and leave out those that have just been deleted."""

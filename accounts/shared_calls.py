@@ -19,7 +19,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Final, Generic, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 from weakref import WeakValueDictionary
 
 from mailraft.accounts.retry import write_once
@@ -30,8 +30,6 @@ MEMBERS_MAX: Final = 32
 # A larger member makes its own call, so that a combined call stays within the limits of the store.
 MEMBER_DOCUMENTS_MAX: Final = 8
 MEMBER_BYTES_MAX: Final = 8 * 1024
-_Request = TypeVar("_Request")
-_Result = TypeVar("_Result")
 
 
 class DocumentsRead(NamedTuple):
@@ -42,21 +40,21 @@ class DocumentsRead(NamedTuple):
 
 
 @dataclass(slots=True, eq=False)
-class _Member(Generic[_Request, _Result]):
-    request: Sequence[_Request]
+class _Member[Request, Result]:
+    request: Sequence[Request]
     is_served: bool = False
-    outcome: _Result | errors.MailraftError | None = None  # None means that it has to call alone.
+    outcome: Result | errors.MailraftError | None = None  # None means that it has to call alone.
 
 
-class _CallCombiner(Generic[_Request, _Result]):
+class _CallCombiner[Request, Result]:
     def __init__(self) -> None:
         self._lock = asyncio.Lock()
-        self._waiting: list[_Member[_Request, _Result]] = []
+        self._waiting: list[_Member[Request, Result]] = []
 
     async def run(
-        self, call: Callable[[Sequence[_Request]], Awaitable[_Result]], request: Sequence[_Request]
-    ) -> _Result:
-        member: _Member[_Request, _Result] = _Member(request)
+        self, call: Callable[[Sequence[Request]], Awaitable[Result]], request: Sequence[Request]
+    ) -> Result:
+        member: _Member[Request, Result] = _Member(request)
         self._waiting.append(member)
         try:
             async with self._lock:
@@ -68,12 +66,10 @@ class _CallCombiner(Generic[_Request, _Result]):
             raise member.outcome
         return await call(request) if member.outcome is None else member.outcome
 
-    async def _serve_waiting(
-        self, call: Callable[[Sequence[_Request]], Awaitable[_Result]]
-    ) -> None:
+    async def _serve_waiting(self, call: Callable[[Sequence[Request]], Awaitable[Result]]) -> None:
         await asyncio.sleep(0)  # The tasks that the same event has woken join this call.
         members = self._waiting[:MEMBERS_MAX]
-        outcome: _Result | errors.MailraftError | None
+        outcome: Result | errors.MailraftError | None
         try:
             outcome = await call([item for each in members for item in each.request])
         except errors.MailraftError as error:

@@ -78,7 +78,7 @@ async def repeat_while_overloaded(call: Callable[..., Awaitable[object]], accoun
     while True:
         try:
             await call(account, request_id=request_id)
-        except (OverloadedError, CommitUnknownError):
+        except OverloadedError, CommitUnknownError:
             await asyncio.sleep(OVERLOAD_PAUSE_S)
         else:
             return

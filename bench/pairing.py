@@ -5,9 +5,6 @@ from __future__ import annotations
 import argparse
 from collections.abc import Iterable, Sequence
 from statistics import median
-from typing import TypeVar
-
-T = TypeVar("T")
 
 
 def parse_rounds(text: str) -> int:
@@ -17,7 +14,7 @@ def parse_rounds(text: str) -> int:
     return int(text)
 
 
-def order_for_round(systems: Iterable[T], number: int) -> list[T]:
+def order_for_round[T](systems: Iterable[T], number: int) -> list[T]:
     """Return the systems in the order in which round `number` measures them: AB, BA, BA, AB.
 
     After any even number of rounds, each system has preceded each other one equally often, so a

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from datetime import datetime
-from typing import Any, TypeVar
+from typing import Any
 
 from google.protobuf import field_mask_pb2
 
@@ -51,7 +51,6 @@ MAILBOXES_PAGE = limits.PAGE_SIZE_MAX
 GET_BLOB_MAX_BYTES = 1024 * 1024  # This is the limit of one GetBlob call.
 COMMANDS_MAX = 1_000_000  # This bounds the steps of one call, far above the need of any mailbox.
 WAIT_COMMITTED_DEADLINE_S = 60.0  # This is the default deadline of wait_committed.
-T = TypeVar("T")
 Messages = Sequence[str] | common_pb2.UidSet
 """A selection of messages, either by their ids or by UIDs of one mailbox."""
 Mailbox = str | MailboxRole
@@ -186,7 +185,7 @@ def build_account_mask(
     )
 
 
-def require_list(values: Sequence[T], name: str, item_name: str = "strings") -> Sequence[T]:
+def require_list[T](values: Sequence[T], name: str, item_name: str = "strings") -> Sequence[T]:
     """Return `values`, or raise TypeError if it is a string, which would be split into
     characters.
     """
@@ -431,10 +430,7 @@ def to_page(response: message_service_pb2.ListMessagesResponse) -> Page:
     )
 
 
-Result = TypeVar("Result")
-
-
-def require_level_met(served: common_pb2.Served, result: Result) -> Result:
+def require_level_met[Result](served: common_pb2.Served, result: Result) -> Result:
     """Return `result`, or raise LevelNotMetError with it if too few replicas confirmed the
     write.
     """

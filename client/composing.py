@@ -6,7 +6,7 @@ import enum
 import os
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import Final, TypeAlias
+from typing import Final
 
 from mailraft.client.options import WriteArgs
 from mailraft.v1 import submission_pb2
@@ -14,7 +14,7 @@ from mailraft.v1.compose_pb2 import Attachment, EmailAddress, Forward, MessageFi
 from mailraft.v1.submission_pb2 import SaveDraftRequest, SendMessageRequest
 from mailraft.wire.submissions import may_be_large
 
-_Addresses: TypeAlias = str | EmailAddress | Sequence[str | EmailAddress]
+type _Addresses = str | EmailAddress | Sequence[str | EmailAddress]
 _LARGE_DEADLINE_S: Final = 60.0
 
 

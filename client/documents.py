@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import KW_ONLY, dataclass
-from typing import TypeAlias
 
 from mailraft.v1 import document_pb2
 
@@ -58,7 +57,8 @@ class CheckDocument:
     if_absent: bool = False
 
 
-DocumentChange: TypeAlias = PutDocument | UpdateDocument | DeleteDocument | CheckDocument
+# Unlike an alias of the `type` statement, this union also works with isinstance.
+DocumentChange = PutDocument | UpdateDocument | DeleteDocument | CheckDocument
 
 
 def build_changes(changes: Sequence[DocumentChange]) -> list[document_pb2.DocumentChange]:

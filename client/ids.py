@@ -112,7 +112,7 @@ def _parse_received_time_s(header: bytes) -> float | None:
         return None
     try:
         return parsedate_to_datetime(match[1].rpartition(b";")[2].decode("ascii")).timestamp()
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         return None
 
 

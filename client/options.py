@@ -11,7 +11,7 @@ import enum
 import functools
 import inspect
 from collections.abc import Callable, Collection, Iterable, Sequence
-from typing import Any, TypedDict, TypeVar
+from typing import Any, TypedDict
 
 from mailraft.v1 import common_pb2, message_pb2, search_pb2
 
@@ -235,9 +235,6 @@ class WriteArgs(WriteLevel, total=False):
     """The time limit of the call in seconds, including retries. The default is the client's."""
 
 
-ClientType = TypeVar("ClientType")
-
-
 def reject_unknown_keywords(given: Iterable[str], known: Collection[str], where: str) -> None:
     """Raise TypeError for a keyword that is not in `known`, and suggest the closest known one."""
     for keyword in given:
@@ -251,7 +248,7 @@ def reject_unknown_keywords(given: Iterable[str], known: Collection[str], where:
             raise TypeError(f"{where} got an unexpected keyword argument {keyword!r}: {hint}")
 
 
-def validate_keywords(client: type[ClientType]) -> type[ClientType]:
+def validate_keywords[ClientType](client: type[ClientType]) -> type[ClientType]:
     """Decorate a client class so that its methods with `**args` reject unknown keywords."""
     for name, method in inspect.getmembers(client, inspect.isfunction):
         kind = str(method.__annotations__.get("args", ""))

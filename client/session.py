@@ -45,7 +45,7 @@ class Session:
                 raise ValueError
             pairs = json.loads(urlsafe_b64decode(token[len(_VERSION) :]))
             seen = [(str(account_id), str(state)) for account_id, state in pairs]
-        except (ValueError, TypeError):
+        except ValueError, TypeError:
             raise ValueError("the string is not a valid session token") from None
         session = cls(accounts_max)
         for account_id, state in seen:

@@ -16,7 +16,7 @@ from collections.abc import Awaitable, Callable, Coroutine, Generator, Iterator,
 from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import KW_ONLY, dataclass
-from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
+from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:  # A module that only declares a task must not need the Prometheus client.
     from prometheus_client import Counter
@@ -29,8 +29,6 @@ TRANSIENT_RETRY_S = 2.0  # The longest pause after a TransientError.
 
 Sleep = Callable[[float], Awaitable[None]]
 
-_Arguments = ParamSpec("_Arguments")
-_Result = TypeVar("_Result")
 
 _cpu_counter: ContextVar[Counter | None] = ContextVar("cpu_counter", default=None)
 
@@ -122,13 +120,13 @@ class BackgroundRunner:
             await _wait_for_first(task.wakeup.wait(), self._sleep(delay_s))
 
 
-async def gather_measured(work: Sequence[Coroutine[Any, Any, _Result]]) -> list[_Result]:
+async def gather_measured[Result](work: Sequence[Coroutine[Any, Any, Result]]) -> list[Result]:
     """Run coroutines concurrently, and add their CPU time to the current background task.
 
     An error is raised only after all have ended, so that none overlaps with the next round.
     """
 
-    async def run(each: Coroutine[Any, Any, _Result]) -> _Result:
+    async def run(each: Coroutine[Any, Any, Result]) -> Result:
         return await _run_measured(each)
 
     tasks = [asyncio.create_task(run(each)) for each in work]
@@ -140,9 +138,9 @@ async def gather_measured(work: Sequence[Coroutine[Any, Any, _Result]]) -> list[
     return [each.result() for each in tasks]
 
 
-async def run_in_thread(
-    function: Callable[_Arguments, _Result], /, *args: _Arguments.args, **kwargs: _Arguments.kwargs
-) -> _Result:
+async def run_in_thread[**Arguments, Result](
+    function: Callable[Arguments, Result], /, *args: Arguments.args, **kwargs: Arguments.kwargs
+) -> Result:
     """Call a function on a worker thread, and add its CPU time to the current background task."""
     return await asyncio.to_thread(count_cpu()(function), *args, **kwargs)
 
@@ -165,7 +163,7 @@ def add_cpu(seconds: float) -> None:
 
 
 @types.coroutine
-def _run_measured(work: Coroutine[Any, Any, _Result]) -> Generator[Any, None, _Result]:
+def _run_measured[Result](work: Coroutine[Any, Any, Result]) -> Generator[Any, None, Result]:
     """Drive a coroutine and time each resumption, because other tasks use the thread in between."""
     thrown: BaseException | None = None
     while True:
@@ -173,7 +171,7 @@ def _run_measured(work: Coroutine[Any, Any, _Result]) -> Generator[Any, None, _R
         try:
             awaited = work.send(None) if thrown is None else work.throw(thrown)
         except StopIteration as finished:
-            result: _Result = finished.value
+            result: Result = finished.value
             return result
         finally:
             thrown = None

@@ -4,12 +4,9 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable
-from typing import TypeVar
-
-T = TypeVar("T")
 
 
-async def run_concurrently(work: Iterable[Callable[[], Awaitable[T]]], limit: int) -> list[T]:
+async def run_concurrently[T](work: Iterable[Callable[[], Awaitable[T]]], limit: int) -> list[T]:
     """Run the functions, at most `limit` at a time, and return their results in completion order.
 
     `work` is consumed lazily, so it may be long.

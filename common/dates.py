@@ -97,5 +97,5 @@ def load_time_zone(name: str) -> tzinfo:
     """Return the time zone with a stored name, or UTC if this host does not know the name."""
     try:
         return ZoneInfo(name)
-    except (KeyError, ValueError, OSError):
+    except KeyError, ValueError, OSError:
         return UTC

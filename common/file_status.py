@@ -41,5 +41,5 @@ def list_matching(directory: Path, pattern: str) -> list[Path]:
 def _read_mode(path: Path, *, follow_symlinks: bool = True) -> int:
     try:
         return path.stat(follow_symlinks=follow_symlinks).st_mode
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return 0

@@ -12,12 +12,10 @@ import math
 import time
 from collections import OrderedDict, deque
 from collections.abc import AsyncIterator, Iterable
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 from weakref import WeakKeyDictionary
 
 from mailraft.common.current_account import current_account
-
-T = TypeVar("T")
 
 TIME_SLICE_S = 0.001
 # Between two slices, a short request can take this many steps. An idle iteration takes about 2 µs.
@@ -212,7 +210,7 @@ def has_waiting_requests() -> bool:
     return current_account.get() in _get_queue().turns
 
 
-async def iterate_paced(items: Iterable[T]) -> AsyncIterator[T]:
+async def iterate_paced[T](items: Iterable[T]) -> AsyncIterator[T]:
     """Iterate over the items, and yield to other requests after each time slice."""
     pacer = Pacer()
     for item in items:

@@ -9,7 +9,6 @@ import bisect
 import time
 from collections.abc import Callable
 from contextlib import suppress
-from typing import TypeVar
 
 import grpc
 import xxhash
@@ -18,7 +17,6 @@ from mailraft.v1 import cluster_pb2, cluster_pb2_grpc
 
 REFRESH_S = 1.0
 RETRIED_CODES = (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.DEADLINE_EXCEEDED)
-Response = TypeVar("Response")
 
 
 class LeaderChannels:
@@ -31,7 +29,9 @@ class LeaderChannels:
         self._routes: list[tuple[int, grpc.Channel]] = []  # Each range is known by its last slot.
         self._refresh_at_s = 0.0
 
-    def call(self, account_id: str, attempt: Callable[[grpc.Channel], Response]) -> Response:
+    def call[Response](
+        self, account_id: str, attempt: Callable[[grpc.Channel], Response]
+    ) -> Response:
         """Make a call for an account. Each `attempt` needs a timeout and the same request ID."""
         try:
             return attempt(self.choose(account_id))

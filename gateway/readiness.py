@@ -59,7 +59,7 @@ class ReadinessProbe:
             await self._client.get_account(
                 account, consistency=Consistency.LEASE, deadline_s=deadline_s
             )
-        except (errors.AccountNotFoundError, errors.AccountNotAllowedError):
+        except errors.AccountNotFoundError, errors.AccountNotAllowedError:
             return None
         except (errors.MailraftError, OSError) as error:
             return error

@@ -186,5 +186,5 @@ def _read_text_field(fields: dict[bytes, bytes], name: bytes) -> str:
     text = fields.get(name, b"").decode("utf-8", "replace")
     try:
         return str(make_header(decode_header(text))) if "=?" in text else text
-    except (HeaderParseError, LookupError, UnicodeError):
+    except HeaderParseError, LookupError, UnicodeError:
         return text

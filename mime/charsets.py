@@ -130,7 +130,7 @@ def decode_text(content: bytes, charset: str) -> str:
     codec = find_codec(charset) if charset else "utf-8"
     try:
         return decode(content, codec) if codec else content.decode("utf-8")
-    except (UnicodeError, LookupError):
+    except UnicodeError, LookupError:
         return content.decode("cp1252", "replace")
 
 
@@ -146,7 +146,7 @@ def decode_with_guess(content: bytes, charset: str, *, in_steps: bool = False) -
     convert = _decode_in_steps if in_steps and len(content) > _STEP_BYTES else decode
     try:
         text = convert(content, codec)
-    except (LookupError, ValueError):
+    except LookupError, ValueError:
         return content.decode("utf-8", "replace")
     if codec == "utf-8" and "\ufffd" in text and not _NON_ASCII.search(text):
         return convert(content, "cp1252")
@@ -189,6 +189,7 @@ def _choose_handler(codec: str, errors: str) -> str:
 
 def _decode_vendor_character(errors: str, error: UnicodeError) -> tuple[str | bytes, int]:
     """Decode a character that Windows adds to JIS X 0208, such as a circled digit."""
+    assert isinstance(error, UnicodeDecodeError | UnicodeEncodeError)
     if isinstance(error, UnicodeDecodeError):
         pair = error.object[error.start : error.start + 2]
         first_byte = 0xA1 if error.encoding == "euc_jp" else 0x21

@@ -7,13 +7,11 @@ return value is the result. The caller decides whether to pause between the step
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Generator
-from typing import TypeVar
 
-T = TypeVar("T")
-Steps = Generator[None, None, T]
+type Steps[T] = Generator[None, None, T]
 
 
-def run_steps(steps: Steps[T]) -> T:
+def run_steps[T](steps: Steps[T]) -> T:
     """Run a stepwise computation without interruption, and return its result."""
     try:
         while True:
@@ -23,7 +21,7 @@ def run_steps(steps: Steps[T]) -> T:
         return result
 
 
-async def run_steps_paced(steps: Steps[T], checkpoint: Callable[[], Awaitable[None]]) -> T:
+async def run_steps_paced[T](steps: Steps[T], checkpoint: Callable[[], Awaitable[None]]) -> T:
     """Run a stepwise computation, awaiting `checkpoint` before each step, and return its result."""
     try:
         while True:

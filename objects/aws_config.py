@@ -172,14 +172,14 @@ def _read_sections(
     parser = configparser.RawConfigParser()
     try:
         parser.read_string(path.read_text("utf-8-sig"))
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return {}
     except OSError as error:
         # A service often cannot enter its home directory, and has its settings in the environment.
         if environment.get(variable) or _get_profile_name(environment) != "default":
             raise AwsConfigError(f"cannot read {path}: {error.strerror}") from None
         return {}
-    except (configparser.Error, UnicodeDecodeError):
+    except configparser.Error, UnicodeDecodeError:
         # The parser's message quotes the line, which may hold a secret.
         raise AwsConfigError(f"{path} is not a valid AWS configuration file") from None
     return {name: dict(parser[name]) for name in parser.sections()}

@@ -92,6 +92,6 @@ def _parse(output: bytes) -> ProcessCredentials:
         has_strings = all(isinstance(each, str) for each in (key_id, secret, token))
         if fields["Version"] == 1 and has_strings and key_id and secret:
             return ProcessCredentials(key_id, secret, token, expires_s)
-    except (ValueError, KeyError, TypeError):
+    except ValueError, KeyError, TypeError:
         pass
     raise AwsConfigError("did not print a JSON object with Version 1 and valid credentials")

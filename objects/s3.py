@@ -12,12 +12,10 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 from mailraft.objects.aws_config import AwsConfig, AwsConfigError
 from mailraft.objects.obstore_clients import ObstoreClients
-
-T = TypeVar("T")
 
 SCHEME = "s3://"
 REQUEST_TIMEOUT_S = 120.0
@@ -257,7 +255,7 @@ class S3Bucket:
                 f"the server does not implement conditional writes: {error}"
             ) from error
 
-    def _retry(self, request: Callable[[], T]) -> T:
+    def _retry[T](self, request: Callable[[], T]) -> T:
         deadline_s, backoff_s = time.monotonic() + RETRY_S_MAX, BACKOFF_S_MIN
         is_first = True
         while True:
@@ -270,7 +268,7 @@ class S3Bucket:
             time.sleep(random.uniform(backoff_s / 2, backoff_s))
             backoff_s, is_first = min(2 * backoff_s, BACKOFF_S_MAX), False
 
-    def _attempt(self, request: Callable[[], T]) -> T:
+    def _attempt[T](self, request: Callable[[], T]) -> T:
         """Call obstore once, and turn each of its failures into a BucketError."""
         try:
             return request()

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from typing import Final, NoReturn, TypeVar
+from typing import Final, NoReturn
 
 from mailraft.sieve.call import Call
 from mailraft.sieve.compared_values import ValueSource
@@ -23,7 +23,6 @@ from mailraft.sieve.runtime import (
 from mailraft.sieve.scope import Scope
 from mailraft.sieve.syntax import CommandNode
 
-_Closure = TypeVar("_Closure")
 # One clause of an `if` command, or a plain command under `always_true`, with its line and column.
 # The last item is the number of the remaining clauses, which are skipped after the statement.
 _Instruction = tuple[Condition, Statement, int, int, int]
@@ -185,9 +184,9 @@ class Compiler:
         except UnknownNameError as error:
             return self._defer(error, node.position)
 
-    def _compile_call(
-        self, node: CommandNode, definitions: Mapping[str, Definition[_Closure]], role: str
-    ) -> _Closure:
+    def _compile_call[Closure](
+        self, node: CommandNode, definitions: Mapping[str, Definition[Closure]], role: str
+    ) -> Closure:
         self.pause()
         try:
             definition = definitions.get(node.name) or self._raise_unknown(node, role)

@@ -10,13 +10,11 @@ from __future__ import annotations
 import enum
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Generic, TypeVar
+from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from mailraft.sieve.call import Call
     from mailraft.sieve.runtime import Condition, SieveRuntime, Statement
-
-_Closure = TypeVar("_Closure")
 
 
 class Kind(enum.Enum):
@@ -61,11 +59,11 @@ class Tag:
 
 
 @dataclass(frozen=True, slots=True)
-class Definition(Generic[_Closure]):
+class Definition[Closure]:
     """A command or a test. `compile` raises ScriptError if the arguments are invalid."""
 
     name: str
-    compile: Callable[[Call], _Closure]
+    compile: Callable[[Call], Closure]
     parameters: tuple[Parameter, ...] = ()
     tags: tuple[Tag, ...] = ()
     subtests: Subtests = Subtests.NONE

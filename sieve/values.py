@@ -4,28 +4,25 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Generic, TypeVar
+from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from mailraft.sieve.runtime import SieveRuntime
 
-_T = TypeVar("_T")
-_U = TypeVar("_U")
-
 
 @dataclass(frozen=True, slots=True)
-class Value(Generic[_T]):
+class Value[T]:
     """An argument. `get` evaluates it, and `constant` is None unless that is unnecessary."""
 
-    get: Callable[[SieveRuntime], _T]
-    constant: _T | None = None
+    get: Callable[[SieveRuntime], T]
+    constant: T | None = None
 
     @staticmethod
-    def of(constant: _U) -> Value[_U]:
+    def of[U](constant: U) -> Value[U]:
         """Return a value that is the same in every run."""
         return Value(lambda _runtime: constant, constant)
 
-    def map(self, convert: Callable[[_T], _U]) -> Value[_U]:
+    def map[U](self, convert: Callable[[T], U]) -> Value[U]:
         """Convert or check the value, at compile time if it is constant and otherwise at run time.
 
         A ScriptError from `convert` is accordingly a compile error or a run-time error.

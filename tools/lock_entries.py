@@ -96,7 +96,7 @@ def has_headers(headers: Iterable[str]) -> bool:
     source = "".join(f"#include <{name}>\n" for name in headers).encode()
     try:
         subprocess.run([*command, "-E", "-"], input=source, capture_output=True, check=True)
-    except (OSError, subprocess.CalledProcessError):
+    except OSError, subprocess.CalledProcessError:
         return False
     return True
 

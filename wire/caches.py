@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import cachetools
 
@@ -17,11 +17,8 @@ from mailraft.wire.memory import process_budget
 # This suits an entry whose key and value are a few names and numbers.
 SMALL_ENTRY_BYTES: Final = 400
 
-_Key = TypeVar("_Key")
-_Value = TypeVar("_Value")
 
-
-class BudgetedLruCache(cachetools.LRUCache[_Key, _Value]):
+class BudgetedLruCache[Key, Value](cachetools.LRUCache[Key, Value]):
     """A cache that evicts the least recently used entry, and shrinks with the memory budget.
 
     A cache whose entries cannot be computed again sets `entries_min` to its full size. With
@@ -30,20 +27,20 @@ class BudgetedLruCache(cachetools.LRUCache[_Key, _Value]):
 
     __hash__ = object.__hash__  # The budget uses the cache as a key.
 
-    def __init__(
+    def __init__[Value](
         self,
         name: str,
         entries_max: int,
         entry_bytes: int = SMALL_ENTRY_BYTES,
         *,
         entries_min: int = 1,
-        count_entries: Callable[[_Value], int] | None = None,
+        count_entries: Callable[[Value], int] | None = None,
     ) -> None:
         super().__init__(process_budget.scale(entries_max, entries_min), count_entries)
         _register(name, self, entry_bytes)
 
 
-class BudgetedTtlCache(cachetools.TTLCache[_Key, _Value]):
+class BudgetedTtlCache[Key, Value](cachetools.TTLCache[Key, Value]):
     """A BudgetedLruCache whose entries also expire after a time."""
 
     __hash__ = object.__hash__

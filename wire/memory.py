@@ -19,7 +19,7 @@ import random
 from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from typing import Any, Final, NamedTuple, Protocol, TypeVar
+from typing import Any, Final, NamedTuple, Protocol
 from weakref import WeakKeyDictionary, WeakSet
 
 from mailraft.wire import errors
@@ -35,8 +35,6 @@ HIGH_RATIO: Final = 0.85
 # Above this fraction, a pool also admits only one reservation for each measurement.
 CRITICAL_RATIO: Final = 0.95
 RETRY_AFTER_MS: Final = 250
-
-_Owner = TypeVar("_Owner")
 
 
 class _Consumer(NamedTuple):
@@ -72,11 +70,11 @@ class MemoryBudget:
         scaled = int(default * max(ratio, SCALE_MIN))
         return min(default, max(scaled, minimum))
 
-    def register(
+    def register[Owner](
         self,
         name: str,
-        owner: _Owner,
-        measure: Callable[[_Owner], float],
+        owner: Owner,
+        measure: Callable[[Owner], float],
         capacity_bytes: int | None = None,
     ) -> None:
         """Report the size of a cache or a buffer for as long as its owner exists.

@@ -31,7 +31,7 @@ def _add_mark(content: bytes) -> bytes:
         entry = json.loads(content)
         entry["attributes"][RESTRICTED_ATTRIBUTE] = "yes"
         return json.dumps(entry, separators=(",", ":")).encode()
-    except (ValueError, TypeError, KeyError, RecursionError):
+    except ValueError, TypeError, KeyError, RecursionError:
         raise errors.AccountNotAllowedError(
             "a restricted certificate can write only valid queue entries of outgoing mail"
         ) from None

@@ -43,5 +43,5 @@ def decode(content: bytes) -> list[PastRename]:
             PastRename(str(name), str(incarnation), bool(renames_domain), int(finished_ms))
             for name, incarnation, renames_domain, finished_ms, *_ in json.loads(content)
         ]
-    except (OverflowError, RecursionError, TypeError, ValueError):
+    except OverflowError, RecursionError, TypeError, ValueError:
         return []

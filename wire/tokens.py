@@ -210,7 +210,7 @@ def decode_page_token(token: str, request: Sequence[str | int]) -> bytes:
     try:
         body = _decode_token(token, "page token")
         checksum, request_hash = _PAGE.unpack_from(body)
-    except (ValueError, struct.error):
+    except ValueError, struct.error:
         raise errors.BadPageTokenError from None
     if google_crc32c.value(body[4:]) != checksum:
         raise errors.BadPageTokenError
@@ -256,7 +256,7 @@ def _decode_token(token: str, token_type: str) -> bytes:
     try:
         plain = text.encode("ascii").translate(_PLAIN)
         body = binascii.a2b_base64(plain + b"=" * (-len(plain) % 4))
-    except (binascii.Error, ValueError):
+    except binascii.Error, ValueError:
         raise ValueError(f"invalid {token_type}: {token!r}") from None
     if _encode_base64(body) != text:  # The decoder ignores characters outside its alphabet.
         raise ValueError(f"invalid {token_type}: {token!r}")

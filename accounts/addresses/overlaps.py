@@ -9,15 +9,13 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from mailraft.accounts.addresses.directory import DirectoryEntry
 from mailraft.accounts.addresses.snapshot import DirectorySnapshot
 from mailraft.accounts.domains.table import Domains, DomainTable
 from mailraft.client import AsyncClient
 from mailraft.wire.addresses import MailAddress, ascii_domain, fold
-
-T = TypeVar("T")
 
 
 class NameOverlap(NamedTuple):
@@ -149,7 +147,7 @@ class OverlapDirectory(DirectorySnapshot):
         return recipients
 
 
-def _select_compatible(by_part: Mapping[str, T], part: str) -> Iterable[T]:
+def _select_compatible[T](by_part: Mapping[str, T], part: str) -> Iterable[T]:
     """Return the values for one domain or extension. An empty one is compatible with all."""
     if not part:
         return by_part.values()

@@ -121,5 +121,5 @@ def _parse(account: account_pb2.Account, key: str) -> object:
         return None
     try:
         return json.loads(account.attributes[key])
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return None

@@ -19,7 +19,7 @@ import time
 from collections.abc import Awaitable, Callable
 from contextlib import aclosing, suppress
 from functools import partial
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 from mailraft.accounts.domains.cache import READ_DEADLINE_S, DomainCache
 from mailraft.client import AsyncClient, Consistency, errors
@@ -40,8 +40,6 @@ MAP_POLL_S: Final = 0.05
 _CONCURRENT_SHARDS_MAX: Final = 16
 _SERVED_DEADLINE_S: Final = 10.0
 
-T = TypeVar("T")
-
 
 class RestoreInProgressError(errors.UnavailableError):
     """The answer could be different once the restore of the cluster has finished."""
@@ -57,7 +55,7 @@ class EmptyClusterError(errors.UnavailableError):
         super().__init__(EMPTY_CLUSTER_TEXT)
 
 
-class _SharedRead(Generic[T]):
+class _SharedRead[T]:
     """A read that concurrent callers share. `value` is the latest result, if there is one."""
 
     def __init__(self, read: Callable[[], Awaitable[T]], now: Callable[[], float]) -> None:

@@ -164,7 +164,7 @@ async def ensure_account(
                 f"{account_id} first if it is meant for somebody else"
             )
         return (await create_account(context, account_id, names=names, dry_run=dry_run)).warnings
-    except (errors.AccountExistsError, NameInUseError):
+    except errors.AccountExistsError, NameInUseError:
         return []
 
 

@@ -98,7 +98,7 @@ async def create_alias(context: AdminContext, name: str, targets: Sequence[str])
     async with admit_alias(context, name), reserve_name(context, name, is_alias=True) as names:
         try:
             await storage.replace_targets(context.client, absent, entry.targets)
-        except (errors.EtagMismatchError, errors.AccountExistsError):
+        except errors.EtagMismatchError, errors.AccountExistsError:
             raise NameInUseError(f"{name} already exists", "name") from None
     warnings += await update.verify(entry)
     if conflicts := await names.check_alias(entry):  # It may have taken another's address.

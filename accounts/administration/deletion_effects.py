@@ -158,7 +158,7 @@ async def _tolerate_failure(
         return await asyncio.wait_for(reading, READ_TIMEOUT_S)
     except errors.PermissionDeniedError:
         cause = "this certificate may not read them"
-    except (errors.UnavailableError, errors.TimedOutError, errors.OverloadedError, TimeoutError):
+    except errors.UnavailableError, errors.TimedOutError, errors.OverloadedError, TimeoutError:
         cause = "a part of the cluster did not respond"
     return [DeletionEffect("unchecked", "", f"the {subject} were not checked, because {cause}")]
 

@@ -239,7 +239,7 @@ async def _check_owners(context: AdminContext, group: Account) -> None:
     for owner in {each.owner for each in await _read_rights(context, group)}:
         try:
             await context.find_changeable_account(owner, allow_own=True)
-        except (errors.AccountNotFoundError, NotPermittedError):
+        except errors.AccountNotFoundError, NotPermittedError:
             raise NotPermittedError(
                 "this group has rights in an admin's account or in another domain, so only an "
                 "admin of all domains can add members, and not with a token",

@@ -63,7 +63,7 @@ async def hold_locks(
     except TimeoutError:
         may_still_commit = True
         raise errors.DeadlineExceededError("the cluster did not confirm the change") from None
-    except (errors.CommitUnknownError, asyncio.CancelledError):
+    except errors.CommitUnknownError, asyncio.CancelledError:
         may_still_commit = True
         raise
     finally:

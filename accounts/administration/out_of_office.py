@@ -146,7 +146,7 @@ async def _open_account(
     find = context.find_changeable_account if is_change else context.find_account
     try:
         account = await find(name, allow_own=True)
-    except (errors.AccountNotFoundError, NotPermittedError):
+    except errors.AccountNotFoundError, NotPermittedError:
         if delegated := await _open_as_delegate(context, name):
             return delegated
         raise

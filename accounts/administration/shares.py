@@ -391,7 +391,7 @@ async def _find_mailbox_id(context: AdminContext, owner: Account, path: str) -> 
     try:
         if path:  # An unset variable in a script must not share the whole account.
             return (await client.find_mailbox(owner.account_id, path, consistency=level)).id
-    except (errors.MailboxNotFoundError, errors.BadFieldError):
+    except errors.MailboxNotFoundError, errors.BadFieldError:
         pass  # The original message can name other mailboxes of the user.
     raise InvalidValueError(f"the account has no mailbox {path!r}", "mailbox")
 

@@ -94,7 +94,7 @@ async def _find_renamed_account(client: AsyncClient, name: str) -> str | None:
     """Return the only target of an alias if the account with this name was renamed to it."""
     try:
         alias = await client.get_alias(name)
-    except (errors.AliasNotFoundError, errors.FeatureNotEnabledError, errors.UnimplementedError):
+    except errors.AliasNotFoundError, errors.FeatureNotEnabledError, errors.UnimplementedError:
         return None
     if len(alias.targets) != 1:
         return None

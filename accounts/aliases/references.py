@@ -49,7 +49,7 @@ async def list_entries(client: AsyncClient) -> list[DirectoryEntry]:
     return sorted([each async for each in iterate_entries(client)])
 
 
-async def iterate_entries(client: AsyncClient) -> AsyncGenerator[DirectoryEntry, None]:
+async def iterate_entries(client: AsyncClient) -> AsyncGenerator[DirectoryEntry]:
     """Yield all aliases and then all accounts. Raises MailraftError."""
     async for alias in client.list_aliases(page_size=limits.PAGE_SIZE_MAX):
         yield DirectoryEntry.from_alias(alias)
@@ -120,7 +120,7 @@ class AliasReferences:
             targets = (target for each in holders.values() for target in each.targets)
             named = {MailAddress.parse(each).domain for each in targets}
             used = await search.find_used_domains(client, named)
-        except (errors.UnimplementedError, errors.DeadlineExceededError):
+        except errors.UnimplementedError, errors.DeadlineExceededError:
             # A server is older than 0.6.0, or a busy node is still indexing its names.
             return await cls.load(client, domains)
         return cls(client, sorted(holders.values()), add_local_domains(domains, used))

@@ -55,7 +55,7 @@ async def replace_targets(
             await _replace_forwarding(client, before, targets, keep_time)
         else:
             await _replace_alias(client, before, targets, keep_time)
-    except (errors.AliasNotFoundError, errors.AccountNotFoundError):
+    except errors.AliasNotFoundError, errors.AccountNotFoundError:
         raise _build_mismatch_error(before) from None
     except errors.AccountExistsError:
         if before.targets:  # An account has replaced the alias.

@@ -160,7 +160,7 @@ async def _find_candidates(
 ) -> list[DirectoryEntry]:
     try:
         holders = await search.find_holders(client, delimiter.fold_user(target))
-    except (errors.UnimplementedError, errors.DeadlineExceededError):
+    except errors.UnimplementedError, errors.DeadlineExceededError:
         return await list_entries(client)
     # An account that keeps a copy of forwarded mail is one of its own recipients.
     own = await AddressResolver(client).find_name(target)

@@ -320,7 +320,7 @@ async def remove_surplus(target: CopyTarget, plan: MailboxPlan) -> list[str]:
         try:
             with suppress(errors.MailboxNotFoundError):
                 await target.write(target.client.delete_mailbox, mailbox_id)
-        except (errors.MailboxNotEmptyError, errors.MailboxHasChildrenError):
+        except errors.MailboxNotEmptyError, errors.MailboxHasChildrenError:
             kept.append(mailbox_id)
     return kept
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from mailraft.accounts.copy import quota
 from mailraft.accounts.document_batches import write_in_batches
@@ -23,7 +23,6 @@ from mailraft.common.errors import ClusterError
 from mailraft.v1 import account_pb2, delivery_pb2
 from mailraft.wire.documents import JOURNAL, is_closed_to_services
 
-T = TypeVar("T")
 # The etag of this document identifies the one run that may write to a fenced target.
 OWNER_DOCUMENT: Final = f"{JOURNAL.prefix}owner"
 _ATTEMPTS_MAX: Final = 100
@@ -96,7 +95,7 @@ class CopyTarget:
             await quota.reset_quota(self.client, self.account_id)
             self._is_quota_raised = False
 
-    async def write(self, call: Callable[..., Awaitable[T]], *args: Any, **options: Any) -> T:
+    async def write[T](self, call: Callable[..., Awaitable[T]], *args: Any, **options: Any) -> T:
         """Call a write method of the client for this account. Raises CopySupersededError."""
         for _ in range(_ATTEMPTS_MAX):
             if self.is_fenced:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import re
 from dataclasses import KW_ONLY, asdict, dataclass, fields
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from mailraft.accounts.addresses.delimiter import RecipientDelimiter
 from mailraft.v1 import document_pb2
@@ -96,9 +96,6 @@ class PublishedSettings:
         object.__setattr__(self, "domains", tuple(map(ascii_domain, self.domains)))
 
 
-Record = TypeVar("Record", DomainRecord, AddressPolicy, PublishedSettings)
-
-
 def encode_record(record: DomainRecord | AddressPolicy | PublishedSettings) -> bytes:
     """Return the content of a record's document, which is a JSON object."""
     values = asdict(record)
@@ -111,7 +108,9 @@ def encode_record(record: DomainRecord | AddressPolicy | PublishedSettings) -> b
     return json.dumps(present, separators=(",", ":")).encode()
 
 
-def decode_record(kind: type[Record], document: document_pb2.Document) -> Record:
+def decode_record[Record: (DomainRecord, AddressPolicy, PublishedSettings)](
+    kind: type[Record], document: document_pb2.Document
+) -> Record:
     """Return the record in a document, without the fields that a later release has added."""
     try:
         stored: dict[str, Any] = json.loads(document.content)

@@ -178,7 +178,7 @@ class DomainStore:
             )
         except errors.AccountNotFoundError:
             return None
-        except (errors.MethodNotAllowedError, errors.UnimplementedError):
+        except errors.MethodNotAllowedError, errors.UnimplementedError:
             # Nodes of 0.6.0 do not let the web process read these documents. Nodes before 0.5.0
             # have no documents.
             if await self.is_enabled():

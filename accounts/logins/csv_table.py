@@ -137,7 +137,7 @@ def _find_header(lines: Sequence[str], top: Sequence[int]) -> tuple[int, str, Cs
 def _parse_header(lines: Sequence[str], separator: str) -> CsvHeader | None:
     try:
         cells = next(_split_rows(lines, 0, separator)).cells
-    except (SettingsError, StopIteration):
+    except SettingsError, StopIteration:
         return None
     # These are rows, or lines of a passwd-file for a user with a name such as "mail".
     if len(cells) > _COLUMNS_MAX or ":" in cells[0] or any("@" in each for each in cells):

@@ -7,14 +7,12 @@ import secrets
 import time
 from collections.abc import Callable, Coroutine, Sequence
 from dataclasses import dataclass, field
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from mailraft.client import AsyncClient, MailraftError
 from mailraft.client.relays import Relay
 from mailraft.v1 import session_pb2 as pb
 from mailraft.v1.cluster_pb2 import GetDeliveryCapabilitiesResponse
-
-_T = TypeVar("_T")
 
 # A step waits this long for one relay before it also uses the next, or does without it.
 HEDGE_DELAY_S: Final = 1.0
@@ -123,13 +121,13 @@ async def _list_gateways(
     )
 
 
-async def _ask_relays(
-    client: AsyncClient, ask: Callable[[Relay], Coroutine[Any, Any, _T]]
-) -> dict[Relay, _T]:
+async def _ask_relays[T](
+    client: AsyncClient, ask: Callable[[Relay], Coroutine[Any, Any, T]]
+) -> dict[Relay, T]:
     """Return the listings of the relays that respond. Raises MailraftError if none does."""
     relays = await client.list_relays()
     calls = {relay: asyncio.create_task(ask(relay)) for relay in relays}
-    listings: dict[Relay, _T] = {}
+    listings: dict[Relay, T] = {}
     try:
         pending = set(calls.values())
         while pending:

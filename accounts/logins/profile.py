@@ -125,7 +125,7 @@ class ProfileReader:
     async def _tolerate_failure(self) -> AsyncIterator[None]:
         try:
             yield
-        except (errors.MailraftError, TimeoutError):
+        except errors.MailraftError, TimeoutError:
             self._user.incomplete = True
 
     async def _add_share(self, owner: SharedAccount) -> None:

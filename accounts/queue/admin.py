@@ -74,7 +74,7 @@ class ListedEntry:
 
 async def list_entries(
     client: AsyncClient, kinds: Sequence[str], account_id: str = ""
-) -> AsyncGenerator[ListedEntry, None]:
+) -> AsyncGenerator[ListedEntry]:
     """Yield the entries of some kinds, shard by shard in the order of their next attempts.
 
     An entry whose due time changes during the listing can be omitted.
@@ -96,7 +96,7 @@ async def list_entries(
                 yield ListedEntry.from_due_document(due)
 
 
-async def _iterate_shards(client: AsyncClient, account_id: str) -> AsyncGenerator[int, None]:
+async def _iterate_shards(client: AsyncClient, account_id: str) -> AsyncGenerator[int]:
     """Yield the shard of an account or else all shards, and then those that splits have added."""
     done: set[int] = set()
     while True:
@@ -152,6 +152,6 @@ async def _write_unless_changed(
 ) -> bool:
     try:
         await client.write_documents(ref.account_id, changes)
-    except (errors.EtagMismatchError, errors.AccountNotFoundError):
+    except errors.EtagMismatchError, errors.AccountNotFoundError:
         return False
     return True

@@ -14,7 +14,7 @@ import time
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Iterable
 from functools import partial
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 from mailraft.accounts.addresses.delimiter import DEFAULT_DELIMITER, RecipientDelimiter
 from mailraft.accounts.addresses.directory import DirectoryEntry
@@ -54,8 +54,6 @@ PASSES_MAX: Final = 5
 STALLED_RUNS_MAX: Final = 5
 RESUME_DELAY_S = 2.0
 _TEMPORARY_ERRORS: Final = (errors.UnavailableError, errors.TimedOutError, errors.OverloadedError)
-_T = TypeVar("_T")
-_R = TypeVar("_R")
 
 
 class DomainRenameResult(NamedTuple):
@@ -382,5 +380,5 @@ async def _delete_aliases(client: AsyncClient, aliases: Iterable[DirectoryEntry]
     await _for_each(aliases, delete)
 
 
-async def _for_each(items: Iterable[_T], step: Callable[[_T], Awaitable[_R]]) -> list[_R]:
+async def _for_each[T, R](items: Iterable[T], step: Callable[[T], Awaitable[R]]) -> list[R]:
     return await run_concurrently((partial(step, each) for each in items), CONCURRENT_NAMES_MAX)

@@ -70,7 +70,7 @@ def parse_failures(content: bytes) -> list[ScriptFailure]:
     """
     try:
         return [_parse_entry(entry) for entry in json.loads(content)[-FAILURES_MAX:]]
-    except (ValueError, TypeError, KeyError, RecursionError, OverflowError):
+    except ValueError, TypeError, KeyError, RecursionError, OverflowError:
         return []
 
 

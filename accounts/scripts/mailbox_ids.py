@@ -40,7 +40,7 @@ def translate_mailbox_ids(
     try:
         text = source.decode()
         found = find_mailbox_ids(text)
-    except (UnicodeDecodeError, ScriptError):  # Such a script cannot run.
+    except UnicodeDecodeError, ScriptError:  # Such a script cannot run.
         return TranslatedScript(source)
     replacements = {}
     for position, old_id in found.literals.items():

@@ -7,7 +7,7 @@ import codecs
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import replace
 from functools import partial
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 from mailraft.accounts.scripts.script_errors import (
     InvalidScriptError,
@@ -38,7 +38,6 @@ _BYTE_ORDER_MARKS: Final = (
     ((codecs.BOM_UTF32_LE, codecs.BOM_UTF32_BE), "UTF-32"),
     ((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE), "UTF-16"),
 )
-_Result = TypeVar("_Result")
 
 
 class ValidScript(NamedTuple):
@@ -107,7 +106,7 @@ async def compile_in_thread(source: bytes, name: str) -> Script:
     return await analyze_in_thread(partial(compile_script, source, name), len(source))
 
 
-async def analyze_in_thread(analyze: Callable[[], _Result], size_bytes: int) -> _Result:
+async def analyze_in_thread[Result](analyze: Callable[[], Result], size_bytes: int) -> Result:
     """Call a function that parses a script of this size, with the errors of `compile_in_thread`."""
     is_small = size_bytes <= _SMALL_SCRIPT_MAX_BYTES
     thread = _SMALL_SCRIPT_THREAD if is_small else _LARGE_SCRIPT_THREAD

@@ -10,7 +10,7 @@ import asyncio
 import logging
 from collections.abc import Awaitable, Iterable, Sequence
 from functools import partial
-from typing import Final, TypeVar
+from typing import Final
 
 from mailraft.accounts import search
 from mailraft.accounts.renaming.intents import get_domain, read_account
@@ -37,8 +37,6 @@ _UNKNOWN_CACHED_MAX: Final = 50_000
 STEP_TIMEOUT_S = 3.0
 # For more names than this, it can be cheaper to list the groups of the store first.
 _LOOKUPS_MAX: Final = 50
-
-T = TypeVar("T")
 
 
 class ExternalMemberships:
@@ -85,7 +83,7 @@ class ExternalMemberships:
         for group_id in sorted(wanted.keys() - current.keys()):
             try:
                 await _run_step(groups.join_group(self._client, wanted[group_id], member))
-            except (TooManyOwnersError, errors.LimitReachedError):
+            except TooManyOwnersError, errors.LimitReachedError:
                 log.warning(
                     "a user cannot join an external group, because one of them is at its limit"
                 )
@@ -149,7 +147,7 @@ def _get_short_name(name: str) -> str:
     return fold(name).partition("@")[0]
 
 
-async def _run_step(step: Awaitable[T]) -> T:
+async def _run_step[T](step: Awaitable[T]) -> T:
     try:
         async with asyncio.timeout(STEP_TIMEOUT_S):
             return await step

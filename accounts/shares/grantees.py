@@ -98,7 +98,7 @@ async def filter_current(client: AsyncClient, grants: Sequence[Grant]) -> list[G
         try:
             account_id = names.get_holder_id(grantee)
             account = await client.get_account(account_id, consistency=Consistency.LEASE)
-        except (errors.AccountNotFoundError, errors.AccountNotAllowedError, errors.BadFieldError):
+        except errors.AccountNotFoundError, errors.AccountNotAllowedError, errors.BadFieldError:
             account = account_pb2.Account()
         if account.incarnation != grantee.incarnation:
             del grantees[names.get_grantee_key(grantee)]

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 from mailraft.accounts.addresses.rename_intents import CopyMark
 from mailraft.accounts.retry import write_once
@@ -33,7 +33,6 @@ _MODES: Final = {
     "-": rights_pb2.RIGHTS_MODE_REMOVE,
 }
 _SUBTREE_PASSES_MAX: Final = 10
-_T = TypeVar("_T")
 
 
 class AclEntry(NamedTuple):
@@ -63,7 +62,7 @@ def parse_rights(text: str) -> str:
     return text
 
 
-def split_changes(changes: Sequence[_T]) -> Iterator[Sequence[_T]]:
+def split_changes[T](changes: Sequence[T]) -> Iterator[Sequence[T]]:
     """Yield changes of rights in batches that each fit into one call."""
     for start in range(0, len(changes), limits.RIGHTS_CHANGES_MAX):
         yield changes[start : start + limits.RIGHTS_CHANGES_MAX]
@@ -298,7 +297,7 @@ class AccessList:
             mailbox_id, before = self._last_read
             try:
                 appeared = _subtract(await self._read(mailbox_id), before) if before else []
-            except (errors.NotFoundError, errors.RightsMissingError):
+            except errors.NotFoundError, errors.RightsMissingError:
                 return  # An actor may have revoked its own rights.
             changes = await find_missed_changes(self._client, changes, appeared)
 

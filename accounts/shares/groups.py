@@ -117,7 +117,7 @@ async def is_member(client: AsyncClient, user: Principal, group_id: str, incarna
     view = client.for_incarnation(group_id, incarnation).for_principal(user)
     try:
         return (await view.get_my_rights(group_id, consistency=Consistency.LEASE)).has_grants
-    except (errors.AccountNotFoundError, errors.AccountNotAllowedError):
+    except errors.AccountNotFoundError, errors.AccountNotAllowedError:
         return False
 
 

@@ -28,7 +28,7 @@ async def create_private_mailbox(
         return await write_once(
             client.update_mailbox, account_id, created.id, name=name, parent_id=parent_id
         )
-    except (errors.MailboxExistsError, errors.MailboxNotFoundError, errors.LimitReachedError):
+    except errors.MailboxExistsError, errors.MailboxNotFoundError, errors.LimitReachedError:
         await write_once(client.delete_mailbox, account_id, created.id)
         raise
 

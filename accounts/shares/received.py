@@ -125,7 +125,7 @@ class ShareFinder:
         )
         try:
             records = await read_records(self.client, holder_id, deadline_s=deadline_s)
-        except (errors.AccountNotFoundError, errors.AccountNotAllowedError, errors.BadFieldError):
+        except errors.AccountNotFoundError, errors.AccountNotAllowedError, errors.BadFieldError:
             self._skipped[holder_id] = True
             self._outages.pop(holder_id, None)
             return []

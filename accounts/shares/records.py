@@ -57,7 +57,7 @@ class ShareView:
                 document.etag,
                 document.modified_time_ms,
             )
-        except (ValueError, KeyError, TypeError):
+        except ValueError, KeyError, TypeError:
             return cls(etag=document.etag)
 
     def build_change(self, owner_id: str) -> PutDocument:

@@ -29,7 +29,7 @@ async def list_delegated_senders(
             owner = await client.get_account(owner_id, consistency=Consistency.LEASE)
             if owner.disabled and TEAM_ATTRIBUTE in owner.attributes:
                 return set()
-    except (errors.AccountNotFoundError, errors.UnimplementedError):
+    except errors.AccountNotFoundError, errors.UnimplementedError:
         return set()  # Only a login back end knows the user, or the router is older than 0.6.0.
     senders = set()
     for grant in await filter_current(client, [each for each in grants if each.send_as]):

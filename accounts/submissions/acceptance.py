@@ -12,7 +12,7 @@ import hashlib
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import replace
 from functools import partial
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 from weakref import WeakValueDictionary
 
 from mailraft.accounts.addresses.resolver import AddressResolver
@@ -68,7 +68,6 @@ CONCURRENT_SENDS_MAX: Final = 32  # This limit applies to each account.
 _YEAR_2000_MS: Final = 946_684_800_000
 _DATE_TOLERANCE_MS: Final = 300_000
 _HISTORY_PREFIXES: Final = (records.RECORDS_PREFIX, records.INDEX_PREFIX, batches.PREFIX)
-_T = TypeVar("_T", delivery_pb2.AppendMessagesResponse, document_pb2.WriteDocumentsResponse)
 
 
 class SubmittedEmail(NamedTuple):
@@ -339,13 +338,15 @@ class Submitter:
         key = (access.account_id, access.account.incarnation)
         return self._counters.setdefault(key, SendingCounter())
 
-    async def _commit(
+    async def _commit[
+        T: (delivery_pb2.AppendMessagesResponse, document_pb2.WriteDocumentsResponse)
+    ](
         self,
         access: AccountAccess,
         record: SubmissionRecord,
         message: PreparedMessage,
-        write_changes: Callable[[Sequence[DocumentChange]], Awaitable[_T]],
-    ) -> _T:
+        write_changes: Callable[[Sequence[DocumentChange]], Awaitable[T]],
+    ) -> T:
         """Write the record, the queue entry and the counts of a submission in one step."""
         counter = self._get_counter(access)
         kind = SUBMIT_KIND if self._uses_relay(access) else LOCAL_SUBMIT_KIND
@@ -385,11 +386,11 @@ def _describe_new_entry(
     return NewEntry(etag, puts) if etag else None
 
 
-async def _write(
-    write_changes: Callable[[Sequence[DocumentChange]], Awaitable[_T]],
+async def _write[T: (delivery_pb2.AppendMessagesResponse, document_pb2.WriteDocumentsResponse)](
+    write_changes: Callable[[Sequence[DocumentChange]], Awaitable[T]],
     changes: Sequence[DocumentChange],
     counts: Sequence[PutDocument],
-) -> _T:
+) -> T:
     """Make the write that accepts a submission. Raises EtagMismatchError if the counts changed."""
     try:
         return await write_changes([*changes, *counts])

@@ -157,9 +157,7 @@ def _derive_name(location: str) -> str:
     return re.split(r"[/\\]", unquote(path))[-1]
 
 
-async def collect_chunks(
-    chunks: AsyncGenerator[bytes, None], earlier: Sequence[AttachedFile]
-) -> bytes:
+async def collect_chunks(chunks: AsyncGenerator[bytes], earlier: Sequence[AttachedFile]) -> bytes:
     """Read a download, but stop as soon as it does not fit beside the earlier files."""
     size_bytes = _count_bytes(earlier)
     collected = io.BytesIO()  # Joining a list would hold the download twice.

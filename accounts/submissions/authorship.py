@@ -143,7 +143,7 @@ class _AddressLookup:
             await rules.check_record(access.account_id, record, access.account)
             if self._scope.is_limited:
                 await rules.check_scope(access.account_id, record, self._scope)
-        except (errors.SenderNotAllowedError, DomainSuspendedError):
+        except errors.SenderNotAllowedError, DomainSuspendedError:
             return False
         return True
 

@@ -108,7 +108,7 @@ async def _tolerate_failure() -> AsyncIterator[None]:
     try:
         async with asyncio.timeout(_MARKING_MAX_S):
             yield
-    except (errors.RightsMissingError, errors.NotFoundError, errors.RequestIdReusedError):
+    except errors.RightsMissingError, errors.NotFoundError, errors.RequestIdReusedError:
         return
     except (errors.MailraftError, TimeoutError) as error:
         log.warning("cannot change the keywords of an answered message: %r", error)

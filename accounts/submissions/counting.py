@@ -13,7 +13,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
-from typing import Final, TypeVar
+from typing import Final
 
 from mailraft.accounts.conflicts import retry_on_conflict
 from mailraft.accounts.queue.entries import now_ms
@@ -33,7 +33,6 @@ from mailraft.wire.submissions import FLOOR_DOCUMENT, LIMITS_DOCUMENT
 
 _COMPANIONS_MAX: Final = 64
 _COUNTS: Final = "the count of sent mail"
-_T = TypeVar("_T")
 
 
 @dataclass(slots=True, eq=False)
@@ -88,12 +87,12 @@ class SendingCounter:
         self._turns: list[_Turn] = []
         self._removals = 0
 
-    async def commit(
+    async def commit[T](
         self,
         access: AccountAccess,
         record: records.SubmissionRecord,
-        write: Callable[[Sequence[PutDocument]], Awaitable[_T]],
-    ) -> _T:
+        write: Callable[[Sequence[PutDocument]], Awaitable[T]],
+    ) -> T:
         """Call `write` with the changes that count a submission, if the limits allow it."""
         turn = _Turn(record)
         self._turns.append(turn)
@@ -120,12 +119,12 @@ class SendingCounter:
                 await history.remove_oldest(access.store, access.account_id)
                 self._removals += 1
 
-    async def _count_and_write(
+    async def _count_and_write[T](
         self,
         access: AccountAccess,
         record: records.SubmissionRecord,
-        write: Callable[[Sequence[PutDocument]], Awaitable[_T]],
-    ) -> _T:
+        write: Callable[[Sequence[PutDocument]], Awaitable[T]],
+    ) -> T:
         allowance = await SendingAllowance.read(access)
         self.policy = allowance.policy
         allowance.admit(record)

@@ -60,7 +60,7 @@ async def _is_local(
 ) -> bool:
     try:
         route = await resolver.find_route(address)
-    except (ExternalTargetError, UnusableNameError):
+    except ExternalTargetError, UnusableNameError:
         return False
     domain = ascii_domain(MailAddress.parse(address).domain)
     if resolver.table.is_hosted(domain):

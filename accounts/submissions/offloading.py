@@ -4,13 +4,12 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from typing import Final, TypeVar
+from typing import Final
 
 from mailraft.wire.server import call_stats
 
 # For an ordinary message of this size, the switch to a thread costs more than the work.
 SMALL_BYTES: Final = 8 * 1024
-_T = TypeVar("_T")
 
 
 def is_small_request() -> bool:
@@ -19,6 +18,6 @@ def is_small_request() -> bool:
     return call is not None and 0 < call.request_bytes <= SMALL_BYTES
 
 
-async def run_work(work: Callable[[], _T], *, is_small: bool) -> _T:
+async def run_work[T](work: Callable[[], T], *, is_small: bool) -> T:
     """Return the result of a function, which runs in a thread unless its input is small."""
     return work() if is_small else await asyncio.to_thread(work)

@@ -89,7 +89,7 @@ def parse_document(name: str, content: bytes) -> dict[int, SavedUidl]:
             ):
                 raise ValueError
             entries[uid] = entry
-    except (ValueError, TypeError, LookupError, RecursionError):
+    except ValueError, TypeError, LookupError, RecursionError:
         log.warning("the document %r is not a list of UIDLs and is ignored", name)
         return {}
     return dict(sorted(entries.items()))

@@ -93,7 +93,7 @@ class NatsServer(PeerServer):
             if info.cluster.leader is None:
                 return False
             self._leader = int(info.cluster.leader.removeprefix("n"))
-        except (NatsError, JetStreamError):
+        except NatsError, JetStreamError:
             return False  # The servers have not formed a cluster yet.
         finally:
             await client.close()

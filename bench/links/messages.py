@@ -3,17 +3,15 @@
 from __future__ import annotations
 
 import asyncio
-from typing import IO, Generic, TypeVar
+from typing import IO
 
 from pydantic import ConfigDict, TypeAdapter
 
 from bench.links.history import CallRecord
 from bench.links.probes import CallerSettings, Probe
 
-T = TypeVar("T")
 
-
-class MessageCodec(Generic[T]):
+class MessageCodec[T]:
     """Sends and receives the values of one type."""
 
     def __init__(self, kind: type[T]) -> None:

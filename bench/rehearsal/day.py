@@ -373,7 +373,7 @@ def _table(rows: Sequence[StepResult]) -> Iterable[str]:
     lines = [StepResult.HEADER, *(row.cells() for row in rows)]
     widths = [max(map(len, column)) for column in zip(*lines, strict=True)]
     for name, *cells in lines:
-        aligned = map(str.rjust, cells, widths[1:])
+        aligned = map(str.rjust, cells, widths[1:], strict=True)
         yield "  ".join([name.ljust(widths[0]), *aligned])
 
 

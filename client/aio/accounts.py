@@ -79,7 +79,7 @@ class AccountCalls(ClientBase):
         page_size: int = 0,
         exclude_internal: bool = False,
         **args: Unpack[ReadArgs],
-    ) -> AsyncGenerator[account_pb2.Account, None]:
+    ) -> AsyncGenerator[account_pb2.Account]:
         """Yield every account exactly once, in no particular order.
 
         `shards` restricts the listing. `exclude_internal` omits `$web` and the accounts of groups.

@@ -88,7 +88,7 @@ class ChangeCalls(ClientBase):
         accounts: Sequence[str] | Mapping[str, str] | WatchList,
         *,
         types: Sequence[ObjectType] = (),
-    ) -> AsyncGenerator[change_pb2.WatchResponse, None]:
+    ) -> AsyncGenerator[change_pb2.WatchResponse]:
         """Yield events about changes to accounts until the generator is closed.
 
         For each account, the first event is a `change` with `subscribed` set, which gives the
@@ -138,7 +138,7 @@ class ChangeCalls(ClientBase):
         mailbox_roles: Sequence[int] = (),
         partition: int = 0,
         partition_count: int = 1,
-    ) -> AsyncGenerator[feed_pb2.WatchFeedResponse, None]:
+    ) -> AsyncGenerator[feed_pb2.WatchFeedResponse]:
         """Yield the changes to all accounts of the cluster until the generator is closed.
 
         `cursor` is that of the last response that the caller has processed; "" starts at the
@@ -191,7 +191,7 @@ class ChangeCalls(ClientBase):
 
     async def watch_shard(
         self, shard: int, cursor: str = "", *, include_documents: bool = False
-    ) -> AsyncGenerator[change_pb2.WatchShardResponse, None]:
+    ) -> AsyncGenerator[change_pb2.WatchShardResponse]:
         """Yield all changes in a shard until the generator is closed.
 
         Most consumers should use watch_feed, which covers all shards.

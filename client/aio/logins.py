@@ -216,7 +216,7 @@ class LoginCalls(ClientBase):
 
     async def list_aliases(
         self, *, page_size: int = 0, deadline_s: float | None = None
-    ) -> AsyncGenerator[login_pb2.Alias, None]:
+    ) -> AsyncGenerator[login_pb2.Alias]:
         """Yield every alias exactly once, in no particular order.
 
         `deadline_s` applies to each page.

@@ -249,7 +249,7 @@ class MessageCalls(BodyCalls, FlagCalls):
         *,
         view: MessageView = MessageView.BASIC,
         **args: Unpack[ReadArgs],
-    ) -> AsyncGenerator[message_pb2.Message, None]:
+    ) -> AsyncGenerator[message_pb2.Message]:
         """Yield the messages with the given ids or UIDs, fetching pages with get_messages.
 
         There may be any number of ids. Each message is yielded once, in the order of the ids or in
@@ -298,7 +298,7 @@ class MessageCalls(BodyCalls, FlagCalls):
 
     async def iter_messages(
         self, account_id: str, mailbox: Mailbox = calls.INBOX, **args: Unpack[ListArgs]
-    ) -> AsyncGenerator[message_pb2.Message, None]:
+    ) -> AsyncGenerator[message_pb2.Message]:
         """Yield every message of a mailbox, fetching pages with list_messages.
 
         A message that exists during the whole iteration is yielded exactly once. `deadline_s`
@@ -423,8 +423,9 @@ class MessageCalls(BodyCalls, FlagCalls):
             remove_keywords=calls.require_list(remove_keywords, "remove_keywords"),
             unchanged_since=unchanged_since,
         )
-        response: message_service_pb2.UpdateMembershipsResponse
-        response = await self._write_in_steps(request, args)
+        response: message_service_pb2.UpdateMembershipsResponse = await self._write_in_steps(
+            request, args
+        )
         return response
 
     async def move_messages(
@@ -523,7 +524,7 @@ class MessageCalls(BodyCalls, FlagCalls):
         *,
         page_size: int = 0,
         **args: Unpack[ReadArgs],
-    ) -> AsyncGenerator[message_service_pb2.ExpungedMessage, None]:
+    ) -> AsyncGenerator[message_service_pb2.ExpungedMessage]:
         """Yield the expunged messages that can be undeleted, most recently expunged first."""
         page_token = ""
         while True:
@@ -606,7 +607,6 @@ class MessageCalls(BodyCalls, FlagCalls):
         )
         if guard := self._find_guard(account_id):
             request.read_options.incarnation = guard.incarnation
-        response: message_service_pb2.WaitCommittedResponse
-        response = await self._send(request, deadline_s)
+        response: message_service_pb2.WaitCommittedResponse = await self._send(request, deadline_s)
         self._session.observe(account_id, response.state)
         return response.outcome == message_service_pb2.WAIT_OUTCOME_COMMITTED

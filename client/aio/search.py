@@ -121,7 +121,7 @@ class SearchCalls(ClientBase):
         *,
         mailbox_id: Mailbox = "",
         **args: Unpack[SearchArgs],
-    ) -> AsyncGenerator[message_pb2.Message, None]:
+    ) -> AsyncGenerator[message_pb2.Message]:
         """Yield every message that matches the filter `only`, fetching pages with
         search_messages.
         """

@@ -75,7 +75,7 @@ class SessionCalls(ClientBase):
 
     async def watch_session_queries(
         self, relay: Relay, gateway: session_pb2.GatewayInstance, *, deadline_s: float
-    ) -> AsyncGenerator[session_pb2.WatchSessionQueriesResponse, None]:
+    ) -> AsyncGenerator[session_pb2.WatchSessionQueriesResponse]:
         """Register a gateway with a relay, and yield the queries for it for `deadline_s` seconds.
 
         The first response has no query.

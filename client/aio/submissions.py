@@ -122,7 +122,7 @@ class SubmissionCalls(ClientBase):
         states: Sequence[int] = (),
         page_size: int = 0,
         **args: Unpack[ReadArgs],
-    ) -> AsyncGenerator[pb.Submission, None]:
+    ) -> AsyncGenerator[pb.Submission]:
         """Yield the submissions of an account, newest first.
 
         `states` selects those that have a recipient with one of these values of SendingState.
@@ -174,7 +174,7 @@ class SubmissionCalls(ClientBase):
 
     async def list_suppressions(
         self, account_id: str, *, page_size: int = 0, **args: Unpack[ReadArgs]
-    ) -> AsyncGenerator[pb.Suppression, None]:
+    ) -> AsyncGenerator[pb.Suppression]:
         """Yield the entries of a suppression list. `deadline_s` applies to each page."""
         page_token = ""
         while True:

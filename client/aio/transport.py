@@ -72,7 +72,7 @@ class Transport:
 
     async def stream(
         self, request: Any, deadline_s: float, start_timeout_s: float | None = None
-    ) -> AsyncGenerator[Any, None]:
+    ) -> AsyncGenerator[Any]:
         """Yield the responses of a server-streaming call, retrying only before the first one."""
         end_s = time.monotonic() + deadline_s
         with self.abort_on_close():
@@ -84,7 +84,7 @@ class Transport:
 
     async def watch(
         self, progress: AccountWatchProgress
-    ) -> AsyncGenerator[change_pb2.WatchResponse, None]:
+    ) -> AsyncGenerator[change_pb2.WatchResponse]:
         """Yield the events of the watched accounts until the generator is closed."""
         with self.abort_on_close():
             dispatcher = await self.connect(time.monotonic() + self._settings.deadline_s)
@@ -93,7 +93,7 @@ class Transport:
             self._watches = Watches(dispatcher)
         loop, changed = asyncio.get_running_loop(), asyncio.Event()
 
-        async def generate_requests() -> AsyncGenerator[change_pb2.WatchRequest, None]:
+        async def generate_requests() -> AsyncGenerator[change_pb2.WatchRequest]:
             requests = progress.build_initial_requests()
             while True:
                 for request in requests:
@@ -111,7 +111,7 @@ class Transport:
         """Stream a blob to the leader. If the stream breaks midway, the caller resumes it."""
         end_s = time.monotonic() + deadline_s
 
-        async def chunks() -> AsyncGenerator[blob_pb2.UploadBlobRequest, None]:
+        async def chunks() -> AsyncGenerator[blob_pb2.UploadBlobRequest]:
             for chunk in upload.read_chunks():
                 yield chunk
 
@@ -145,7 +145,7 @@ class Transport:
         for dispatcher in dispatchers:
             await dispatcher.close()
 
-    async def _read_next(self, parts: AsyncGenerator[Any, None]) -> Any:
+    async def _read_next(self, parts: AsyncGenerator[Any]) -> Any:
         with self.abort_on_close():
             return await anext(parts, None)
 

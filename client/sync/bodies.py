@@ -75,7 +75,7 @@ class BodyCalls(ClientBase):
         length: int | None = None,
         blob_id: str = "",
         **args: Unpack[ReadArgs],
-    ) -> Generator[bytes, None, None]:
+    ) -> Generator[bytes]:
         """Yield the raw bytes of a message, or of a range of it, in chunks of at most 256 KiB.
 
         Each chunk is verified with its CRC-32C, and a complete message also with its SHA-256 digest
@@ -95,7 +95,7 @@ class BodyCalls(ClientBase):
 
     def _run_download(
         self, download: content.Download | PartDownload, args: ReadArgs
-    ) -> Generator[bytes, None, None]:
+    ) -> Generator[bytes]:
         end_s = time.monotonic() + args.get("deadline_s", STREAM_DEADLINE_S)
         while not download.is_complete:
             received_before, remaining_s = download.received_bytes, end_s - time.monotonic()

@@ -91,7 +91,7 @@ class ChangeCalls(ClientBase):
         accounts: Sequence[str] | Mapping[str, str] | WatchList,
         *,
         types: Sequence[ObjectType] = (),
-    ) -> Generator[change_pb2.WatchResponse, None, None]:
+    ) -> Generator[change_pb2.WatchResponse]:
         """Yield events about changes to accounts until the generator is closed.
 
         For each account, the first event is a `change` with `subscribed` set, which gives the
@@ -141,7 +141,7 @@ class ChangeCalls(ClientBase):
         mailbox_roles: Sequence[int] = (),
         partition: int = 0,
         partition_count: int = 1,
-    ) -> Generator[feed_pb2.WatchFeedResponse, None, None]:
+    ) -> Generator[feed_pb2.WatchFeedResponse]:
         """Yield the changes to all accounts of the cluster until the generator is closed.
 
         `cursor` is that of the last response that the caller has processed; "" starts at the
@@ -194,7 +194,7 @@ class ChangeCalls(ClientBase):
 
     def watch_shard(
         self, shard: int, cursor: str = "", *, include_documents: bool = False
-    ) -> Generator[change_pb2.WatchShardResponse, None, None]:
+    ) -> Generator[change_pb2.WatchShardResponse]:
         """Yield all changes in a shard until the generator is closed.
 
         Most consumers should use watch_feed, which covers all shards.

@@ -95,7 +95,7 @@ class DisplayCalls(BodyCalls):
         *,
         offset: int = 0,
         **args: Unpack[ReadArgs],
-    ) -> Generator[bytes, None, None]:
+    ) -> Generator[bytes]:
         """Yield the decoded bytes of an attachment or another part, in chunks of at most 256 KiB.
 
         `part_id` comes from get_display_message, and `offset` counts decoded bytes. Each chunk is

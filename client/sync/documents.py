@@ -71,7 +71,7 @@ class DocumentCalls(ClientBase):
         with_content: bool = False,
         page_size: int = 0,
         **args: Unpack[ReadArgs],
-    ) -> Generator[document_pb2.Document, None, None]:
+    ) -> Generator[document_pb2.Document]:
         """Yield the documents whose names start with `prefix`, in the order of their names.
 
         A document that exists during the whole iteration is yielded exactly once. `deadline_s`
@@ -166,7 +166,7 @@ class DocumentCalls(ClientBase):
         with_content: bool = False,
         page_size: int = 0,
         **args: Unpack[ReadArgs],
-    ) -> Generator[document_pb2.DueDocument, None, None]:
+    ) -> Generator[document_pb2.DueDocument]:
         """Yield the due documents of some collections in all accounts of a shard, earliest first.
 
         `due_by_time_ms` defaults to the replica's current time. The default read consistency level

@@ -211,7 +211,7 @@ class LoginCalls(ClientBase):
 
     def list_aliases(
         self, *, page_size: int = 0, deadline_s: float | None = None
-    ) -> Generator[login_pb2.Alias, None, None]:
+    ) -> Generator[login_pb2.Alias]:
         """Yield every alias exactly once, in no particular order.
 
         `deadline_s` applies to each page.

@@ -252,7 +252,7 @@ class MessageCalls(BodyCalls, FlagCalls):
         *,
         view: MessageView = MessageView.BASIC,
         **args: Unpack[ReadArgs],
-    ) -> Generator[message_pb2.Message, None, None]:
+    ) -> Generator[message_pb2.Message]:
         """Yield the messages with the given ids or UIDs, fetching pages with get_messages.
 
         There may be any number of ids. Each message is yielded once, in the order of the ids or in
@@ -300,7 +300,7 @@ class MessageCalls(BodyCalls, FlagCalls):
 
     def iter_messages(
         self, account_id: str, mailbox: Mailbox = calls.INBOX, **args: Unpack[ListArgs]
-    ) -> Generator[message_pb2.Message, None, None]:
+    ) -> Generator[message_pb2.Message]:
         """Yield every message of a mailbox, fetching pages with list_messages.
 
         A message that exists during the whole iteration is yielded exactly once. `deadline_s`
@@ -422,8 +422,9 @@ class MessageCalls(BodyCalls, FlagCalls):
             remove_keywords=calls.require_list(remove_keywords, "remove_keywords"),
             unchanged_since=unchanged_since,
         )
-        response: message_service_pb2.UpdateMembershipsResponse
-        response = self._write_in_steps(request, args)
+        response: message_service_pb2.UpdateMembershipsResponse = self._write_in_steps(
+            request, args
+        )
         return response
 
     def move_messages(
@@ -516,7 +517,7 @@ class MessageCalls(BodyCalls, FlagCalls):
         *,
         page_size: int = 0,
         **args: Unpack[ReadArgs],
-    ) -> Generator[message_service_pb2.ExpungedMessage, None, None]:
+    ) -> Generator[message_service_pb2.ExpungedMessage]:
         """Yield the expunged messages that can be undeleted, most recently expunged first."""
         page_token = ""
         while True:
@@ -598,7 +599,6 @@ class MessageCalls(BodyCalls, FlagCalls):
         )
         if guard := self._find_guard(account_id):
             request.read_options.incarnation = guard.incarnation
-        response: message_service_pb2.WaitCommittedResponse
-        response = self._send(request, deadline_s)
+        response: message_service_pb2.WaitCommittedResponse = self._send(request, deadline_s)
         self._session.observe(account_id, response.state)
         return response.outcome == message_service_pb2.WAIT_OUTCOME_COMMITTED

@@ -124,7 +124,7 @@ class SearchCalls(ClientBase):
         *,
         mailbox_id: Mailbox = "",
         **args: Unpack[SearchArgs],
-    ) -> Generator[message_pb2.Message, None, None]:
+    ) -> Generator[message_pb2.Message]:
         """Yield every message that matches the filter `only`, fetching pages with
         search_messages.
         """

@@ -76,7 +76,7 @@ class SessionCalls(ClientBase):
 
     def watch_session_queries(
         self, relay: Relay, gateway: session_pb2.GatewayInstance, *, deadline_s: float
-    ) -> Generator[session_pb2.WatchSessionQueriesResponse, None, None]:
+    ) -> Generator[session_pb2.WatchSessionQueriesResponse]:
         """Register a gateway with a relay, and yield the queries for it for `deadline_s` seconds.
 
         The first response has no query.

@@ -125,7 +125,7 @@ class SubmissionCalls(ClientBase):
         states: Sequence[int] = (),
         page_size: int = 0,
         **args: Unpack[ReadArgs],
-    ) -> Generator[pb.Submission, None, None]:
+    ) -> Generator[pb.Submission]:
         """Yield the submissions of an account, newest first.
 
         `states` selects those that have a recipient with one of these values of SendingState.
@@ -176,7 +176,7 @@ class SubmissionCalls(ClientBase):
 
     def list_suppressions(
         self, account_id: str, *, page_size: int = 0, **args: Unpack[ReadArgs]
-    ) -> Generator[pb.Suppression, None, None]:
+    ) -> Generator[pb.Suppression]:
         """Yield the entries of a suppression list. `deadline_s` applies to each page."""
         page_token = ""
         while True:

@@ -73,14 +73,12 @@ class Transport:
 
     def stream(
         self, request: Any, deadline_s: float, start_timeout_s: float | None = None
-    ) -> Generator[Any, None, None]:
+    ) -> Generator[Any]:
         """Yield the responses of a server-streaming call, retrying only before the first one."""
         end_s = time.monotonic() + deadline_s
         yield from self.dispatcher.stream(get_method(request), request, end_s, start_timeout_s)
 
-    def watch(
-        self, progress: AccountWatchProgress
-    ) -> Generator[change_pb2.WatchResponse, None, None]:
+    def watch(self, progress: AccountWatchProgress) -> Generator[change_pb2.WatchResponse]:
         """Yield the events of the watched accounts until the generator is closed."""
         changed = threading.Event()
         with progress.notify_on_change(changed.set):

@@ -113,7 +113,7 @@ class BodySearch:
         """Return the index that the archive follows, so that an older body costs no search."""
         try:
             shards = read_segment(self._store, first_name).shards
-        except (DamagedBackupError, NotStoredError):
+        except DamagedBackupError, NotStoredError:
             return 0
         own = (each for each in shards if each.group in self._lineage)
         return min((each.last_index - len(each.entries) for each in own), default=0)

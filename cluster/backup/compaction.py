@@ -175,7 +175,7 @@ class StoreCompactor:
     def _has_bodies(self, new: BackupChunk, old: ChunkUsage) -> bool:
         try:
             rows = read_body_rows(self._store, new, follows_replacements=False) if new.rows else []
-        except (DamagedBackupError, NotStoredError):
+        except DamagedBackupError, NotStoredError:
             return False
         return old.collect_sizes().keys() <= {key for key, _ in rows}
 

@@ -7,19 +7,17 @@ from collections import deque
 from collections.abc import AsyncIterator, Callable, Generator, Iterable
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import AbstractContextManager, ExitStack, asynccontextmanager, suppress
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from mailraft.cluster.backup.format.store import BackupStore
 
-T = TypeVar("T")
-U = TypeVar("U")
 
 # The number of files that are read concurrently from a remote store.
 READ_AHEAD = 8
 
 
-async def call_store(
+async def call_store[T](
     store: BackupStore | None, function: Callable[..., T], *arguments: object
 ) -> T:
     """Call a function that uses the store, in a thread if there is a store and it is remote."""
@@ -28,7 +26,7 @@ async def call_store(
     return await call_in_thread(function, *arguments)
 
 
-async def call_in_thread(function: Callable[..., T], *arguments: object) -> T:
+async def call_in_thread[T](function: Callable[..., T], *arguments: object) -> T:
     """Call a function in a thread, and wait for its end even if the caller is cancelled."""
     call = asyncio.get_running_loop().run_in_executor(None, function, *arguments)
     try:
@@ -43,7 +41,9 @@ async def call_in_thread(function: Callable[..., T], *arguments: object) -> T:
 
 
 @asynccontextmanager
-async def enter_store(store: BackupStore, manager: AbstractContextManager[T]) -> AsyncIterator[T]:
+async def enter_store[T](
+    store: BackupStore, manager: AbstractContextManager[T]
+) -> AsyncIterator[T]:
     """Enter and leave a context manager with `call_store`. It does not see the block's errors."""
     stack = ExitStack()
     try:
@@ -52,9 +52,9 @@ async def enter_store(store: BackupStore, manager: AbstractContextManager[T]) ->
         await call_store(store, stack.close)
 
 
-def read_ahead(
+def read_ahead[U, T](
     store: BackupStore, read: Callable[[U], T], items: Iterable[U]
-) -> Generator[T, None, None]:
+) -> Generator[T]:
     """Yield `read(item)` for each item in order, overlapping the requests to a remote store."""
     if not store.is_remote:
         yield from map(read, items)

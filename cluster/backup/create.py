@@ -280,7 +280,7 @@ def _repair_head(store: BackupStore, cluster_id: str) -> None:
     for name in (format_head_name(cluster_id), format_head_copy_name(cluster_id)):
         try:
             read_head_file(store, name)
-        except (DamagedBackupError, NotStoredError):
+        except DamagedBackupError, NotStoredError:
             lost.append(name)
     if not lost:
         return

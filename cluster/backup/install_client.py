@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 import grpc
 
@@ -31,7 +31,6 @@ FRAME_S_MAX = 300.0
 _POLL_S, _POLLS_MAX = 0.1, 300
 _INSTALL_PATH = "/mailraft.internal.v1.InstallService/InstallShard"
 
-T = TypeVar("T")
 if TYPE_CHECKING:  # This class exists only in the type stubs.
     Stub = restore_service_pb2_grpc.RestoreServiceAsyncStub
 
@@ -168,7 +167,7 @@ class InstallClient:
         )
         return response.epoch
 
-    async def _call_meta(self, call: Callable[[Stub], Awaitable[T]]) -> T:
+    async def _call_meta[T](self, call: Callable[[Stub], Awaitable[T]]) -> T:
         async def send(node: int) -> T:
             channel = self._nodes.get_channel(node)
             return await call(restore_service_pb2_grpc.RestoreServiceStub(channel))

@@ -9,7 +9,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequenc
 from contextlib import suppress
 from dataclasses import dataclass, field
 from itertools import islice
-from typing import TYPE_CHECKING, Self, TypeVar
+from typing import TYPE_CHECKING, Self
 
 import google_crc32c
 import grpc
@@ -54,7 +54,6 @@ REPLACE_S_MAX = 120.0
 # How long a restore retries while no replica can respond, and the delay between attempts.
 RETRY_S_MAX, RETRY_DELAY_S = 30.0, 0.5
 
-T = TypeVar("T")
 if TYPE_CHECKING:  # This class exists only in the type stubs.
     Stub = backup_service_pb2_grpc.BackupServiceAsyncStub
 
@@ -321,7 +320,7 @@ class BackupNodeClient:
         )
         return set(responses)
 
-    async def _call_all(self, call: Callable[[Stub], Awaitable[T]]) -> dict[int, T]:
+    async def _call_all[T](self, call: Callable[[Stub], Awaitable[T]]) -> dict[int, T]:
         """Call all nodes, and return the responses of those that are up and support the call."""
         responses = {}
 
@@ -480,7 +479,9 @@ class BackupNodeClient:
 
         await self.call_with_retries(request.account_id, send)
 
-    async def call_with_retries(self, route: int | str, send: Callable[[int], Awaitable[T]]) -> T:
+    async def call_with_retries[T](
+        self, route: int | str, send: Callable[[int], Awaitable[T]]
+    ) -> T:
         """Send a request to each replica in turn until one succeeds, retrying during a leader
         election.
 

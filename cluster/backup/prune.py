@@ -208,7 +208,7 @@ def _find_obsolete_last_segment(
         return ""
     try:
         shards = read_segment(store, names[-1]).shards
-    except (DamagedBackupError, NotStoredError):
+    except DamagedBackupError, NotStoredError:
         return ""
     floor = collect_positions(kept[0])
     is_obsolete = all(_is_obsolete(e, floor.get(e.group, ArchivePosition(0))) for e in shards)

@@ -117,7 +117,7 @@ class StoreRepair:
         if is_survey_due or (is_pass_due and not self._pass_bytes):
             try:
                 await self._survey()
-            except (NotStoredError, FileNotFoundError):  # Another process is pruning the store.
+            except NotStoredError, FileNotFoundError:  # Another process is pruning the store.
                 self.due_s = time.monotonic() + 1
                 return
         elif not is_pass_due and not scrubber.suspects:

@@ -232,7 +232,7 @@ class StoreScrubber:
     def _has_catalog(self) -> bool:
         try:
             read_catalog(self._store, self._cluster_id)
-        except (DamagedBackupError, NotStoredError):
+        except DamagedBackupError, NotStoredError:
             return False
         return True
 

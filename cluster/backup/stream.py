@@ -245,7 +245,7 @@ class LogArchiver:
         is_available = True
         try:
             await run_concurrently([self._archive_forever, self._maintain_forever], 2)
-        except (StoreSharedError, StoreUnavailableError):
+        except StoreSharedError, StoreUnavailableError:
             # The next run reads the buffered entries from the nodes again.
             is_available = False
             raise

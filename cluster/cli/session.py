@@ -9,7 +9,7 @@ from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack
 from functools import cached_property, partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, Concatenate, ParamSpec, cast, get_type_hints
+from typing import TYPE_CHECKING, Annotated, Any, Concatenate, cast, get_type_hints
 
 import typer
 
@@ -83,8 +83,6 @@ TimeoutOption = Annotated[
         help="How long to wait for the job.",
     ),
 ]
-
-P = ParamSpec("P")
 
 
 class CommandSession:
@@ -268,10 +266,10 @@ class CommandSession:
         return latest
 
 
-CommandFunction = Callable[Concatenate[CommandSession, P], Awaitable[None]]
+type CommandFunction[**P] = Callable[Concatenate[CommandSession, P], Awaitable[None]]
 
 
-def _build_command(role: str, function: CommandFunction[P]) -> Callable[..., None]:
+def _build_command[**P](role: str, function: CommandFunction[P]) -> Callable[..., None]:
     """Wrap an async function whose first parameter is a Session as a typer command.
 
     The command gains the common options --server, --certs, --insecure and --output.
@@ -334,11 +332,11 @@ def _build_command(role: str, function: CommandFunction[P]) -> Callable[..., Non
     return command
 
 
-def admin_command(function: CommandFunction[P]) -> Callable[..., None]:
+def admin_command[**P](function: CommandFunction[P]) -> Callable[..., None]:
     """Turn an async function into a CLI command that connects with the admin certificate."""
     return _build_command("admin", function)
 
 
-def client_command(function: CommandFunction[P]) -> Callable[..., None]:
+def client_command[**P](function: CommandFunction[P]) -> Callable[..., None]:
     """Turn an async function into a CLI command that connects with the client certificate."""
     return _build_command("client", function)

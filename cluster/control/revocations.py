@@ -51,7 +51,7 @@ async def fetch_node_certificates(
                 async with asyncio.timeout(HANDSHAKE_TIMEOUT_S):
                     encoded = await fetch_server_certificate(peer.address, credentials)
             certificates[peer.node] = parse_certificate(encoded)
-        except (OSError, errors.CredentialsInvalidError):
+        except OSError, errors.CredentialsInvalidError:
             return  # The node does not count toward a quorum.
 
     await asyncio.gather(*map(fetch, view.peers()))

@@ -7,7 +7,6 @@ shorten the grace period of a split.
 from __future__ import annotations
 
 from collections.abc import Hashable, Iterable
-from typing import Generic, TypeVar
 
 from mailraft.cluster.control import disk_budget, leader_load, leader_preference, split_policy
 from mailraft.cluster.control.observed import ClusterObservation
@@ -27,10 +26,8 @@ SHORTAGE_S = 30.0
 RECLAIM_S = 1_800.0
 PROVEN_SIZE_KEPT_S = 3_600.0
 
-Key = TypeVar("Key", bound=Hashable)
 
-
-class _ConditionTimer(Generic[Key]):
+class _ConditionTimer[Key: Hashable]:
     def __init__(self, period_s: float) -> None:
         self._period_s = period_s
         self._since_s: dict[Key, float] = {}

@@ -79,7 +79,7 @@ class DnsLookup:
         timeout_s = min(QUERY_TIMEOUT_S, self._deadline_s - time.monotonic())
         try:
             return list(self._resolver.resolve(dns.name.from_text(name), kind, lifetime=timeout_s))
-        except (dns.resolver.NXDOMAIN, dns.resolver.NoAnswer):
+        except dns.resolver.NXDOMAIN, dns.resolver.NoAnswer:
             return []
         except dns.exception.Timeout:
             raise DnsTimeoutError(f"the {kind} query for {name} timed out") from None

@@ -8,7 +8,6 @@ from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Generic, TypeVar
 
 from mailraft.accounts.domains.table import DomainTable
 from mailraft.cluster.errors import ClusterError, SettingsError
@@ -32,9 +31,6 @@ from mailraft.cluster.setup.installer.paths import (
 )
 from mailraft.cluster.setup.installer.state import State
 from mailraft.wire.credentials import SECRET_CERTIFICATE_FILE, AnyCredentials, Credentials, Insecure
-
-SettingsT = TypeVar("SettingsT", bound=ProcessSettings, covariant=True)  # noqa: PLC0105
-OtherT = TypeVar("OtherT", bound=ProcessSettings)
 
 _KINDS: Mapping[str, type[ProcessSettings]] = {
     "node": NodeSettings,
@@ -72,7 +68,7 @@ class ProcessFile:
 
 
 @dataclass(frozen=True, slots=True)
-class Process(Generic[SettingsT]):
+class Process[SettingsT: ProcessSettings]:
     """A process whose settings could be loaded."""
 
     file: ProcessFile
@@ -86,7 +82,7 @@ class Process(Generic[SettingsT]):
         """Return the credentials of the process, or None if the settings check rejects them."""
         try:
             return compose.load_credentials(self.settings)
-        except (ClusterError, OSError):
+        except ClusterError, OSError:
             return None
 
 
@@ -115,7 +111,7 @@ class DiagnosedHost:
         """Return the name of the user that runs a process."""
         return WEB_USER if file.kind == "web" and self.user == USER else self.user
 
-    def select(self, kind: type[OtherT]) -> list[Process[OtherT]]:
+    def select[OtherT: ProcessSettings](self, kind: type[OtherT]) -> list[Process[OtherT]]:
         """Return the processes of one kind."""
         return [
             Process(each.file, each.settings)
@@ -183,7 +179,7 @@ def _list_postponed(directory: Path, files: list[ProcessFile]) -> list[ProcessFi
     system = Host(directory.parents[1])
     try:
         state = State.load(system)
-    except (OSError, InstallError):
+    except OSError, InstallError:
         return []
     kinds = set(state.units.values())
     if "node" not in kinds or "gateway" in kinds:

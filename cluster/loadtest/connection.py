@@ -9,7 +9,7 @@ import time
 from collections import Counter
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
-from typing import Final, TypeVar
+from typing import Final
 
 import grpc
 
@@ -33,7 +33,6 @@ from mailraft.wire.credentials import AnyCredentials, open_channel
 MAINTENANCE_TIMEOUT_S: Final = 60.0
 _FIRST_DELAY_S: Final = 0.1
 _DELAY_MAX_S: Final = 5.0
-_T = TypeVar("_T")
 
 
 @dataclass(frozen=True, slots=True)
@@ -84,13 +83,13 @@ class StubConnection:
         for each in (*self._servers, *self._nodes.values()):
             await each.channel.close(None)
 
-    async def call(
+    async def call[T](
         self,
-        attempt: Callable[[ServiceStubs], Awaitable[_T]],
+        attempt: Callable[[ServiceStubs], Awaitable[T]],
         limits: RetryLimits | None = None,
         *,
         leader_of: str = "",
-    ) -> _T:
+    ) -> T:
         """Repeat `attempt` after temporary errors. It must send the same request ID each time.
 
         The first attempt goes to the leader of the account `leader_of`, if one is given.

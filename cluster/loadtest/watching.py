@@ -65,7 +65,7 @@ class DeliveryWatcher:
                     if response.HasField("end"):
                         break
                     yield response
-            except (grpc.RpcError, asyncio.InvalidStateError):  # The stream has ended.
+            except grpc.RpcError, asyncio.InvalidStateError:  # The stream has ended.
                 self._workload.retries["WATCH_ENDED"] += 1
             finally:
                 stream.cancel()

@@ -7,7 +7,7 @@ import secrets
 from collections import Counter, deque
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 from mailraft.client.ids import request_ids
 from mailraft.cluster.loadtest.accounts import LoadAccount
@@ -26,7 +26,6 @@ from mailraft.v1 import (
 )
 from mailraft.wire import errors
 
-_T = TypeVar("_T")
 _LIST_ROWS: Final = 50
 _SEARCH_ROWS: Final = 20
 _KNOWN_MESSAGES_MAX: Final = 4096
@@ -192,9 +191,9 @@ class MailWorkload:
         sender.sent.acknowledge(sent_number)
         sender.observe_write(response.state)
 
-    async def _call_for(
-        self, account: LoadAccount, attempt: Callable[[ServiceStubs], Awaitable[_T]]
-    ) -> _T:
+    async def _call_for[T](
+        self, account: LoadAccount, attempt: Callable[[ServiceStubs], Awaitable[T]]
+    ) -> T:
         leader_of = account.id if self.plan.calls_leaders else ""
         return await self.connection.call(attempt, self.limits, leader_of=leader_of)
 

@@ -66,7 +66,7 @@ def read(directory: Path) -> RunFile | None:
         )
     except PermissionError:
         raise
-    except (OSError, ValueError, KeyError, TypeError):
+    except OSError, ValueError, KeyError, TypeError:
         return None
 
 

@@ -116,7 +116,7 @@ async def fetch_page(address: str, path: str = "/metrics") -> str | None:
                 page = await _read_page(reader)
             finally:
                 writer.close()
-    except (OSError, TimeoutError):
+    except OSError, TimeoutError:
         return None
     return page.partition(b"\r\n\r\n")[2].decode(errors="replace")
 

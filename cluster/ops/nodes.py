@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from dataclasses import dataclass, field
-from typing import Any, Generic, Self, TypeVar
+from typing import Any, Self
 
 import grpc
 
@@ -18,11 +18,9 @@ QUERY_TIMEOUT_S = 5.0
 MAP_TIMEOUT_S = 2.0
 ROUTER = 0  # The pseudo node number of the router; real nodes are numbered from 1.
 
-Response = TypeVar("Response")
-
 
 @dataclass(frozen=True, slots=True)
-class NodeResponses(Generic[Response]):
+class NodeResponses[Response]:
     """The responses and errors of a call to several nodes, by node number and in request order."""
 
     responses: dict[int, Response] = field(default_factory=dict)
@@ -70,7 +68,7 @@ class NodePool:
     def channel(self, node: int) -> grpc.aio.Channel:
         return self._channels.get(node, self._addresses[node])
 
-    async def call_all(
+    async def call_all[Response](
         self,
         call: Callable[[int], Awaitable[Response]],
         nodes: Iterable[int] | None = None,

@@ -10,7 +10,7 @@ import asyncio
 import itertools
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
-from typing import Any, Self, TypeVar
+from typing import Any, Self
 
 import grpc
 from google.protobuf.field_mask_pb2 import FieldMask
@@ -39,8 +39,6 @@ _PAGE_SIZE = 1_000
 _NO_RESPONSE = (errors.UnavailableError, errors.TimedOutError)
 _LEADER_ELSEWHERE = (errors.NotLeaderError, errors.NoLeaderError, errors.QuorumUnavailableError)
 
-Response = TypeVar("Response")
-Request = TypeVar("Request", bound=Message)
 _Cluster, _Admin = cluster_pb2_grpc.ClusterServiceStub, admin_pb2_grpc.AdminServiceStub
 _Jobs = job_pb2_grpc.JobServiceStub
 
@@ -327,7 +325,7 @@ class AdminClient:
 
     # ---- helpers ---------------------------------------------------------------------------------
 
-    def _prepare_mutation(self, request: Request, validate: bool) -> Request:
+    def _prepare_mutation[Request: Message](self, request: Request, validate: bool) -> Request:
         """Set a new request ID, which makes retries of the request idempotent, and
         `validate_only`.
         """
@@ -344,7 +342,7 @@ class AdminClient:
         request = admin_pb2.GetSettingsRequest()
         return await self._call(lambda to: _Admin(to).GetSettings, request)
 
-    async def _call(
+    async def _call[Response](
         self,
         method: Callable[[grpc.aio.Channel], Callable[..., Awaitable[Response]]],
         request: Message,

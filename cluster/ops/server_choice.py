@@ -34,7 +34,7 @@ def find_responding_address(addresses: list[str], credentials: AnyCredentials) -
     def responds(address: str) -> bool:
         try:
             probe_server(address, credentials)
-        except (OSError, MailraftError):
+        except OSError, MailraftError:
             return False
         return True
 

@@ -51,5 +51,5 @@ def resolve_host(host: str) -> set[str]:
     """Return the IP addresses of a host, or none if its name cannot be resolved."""
     try:
         return {str(each[4][0]) for each in socket.getaddrinfo(host, 0, type=socket.SOCK_STREAM)}
-    except (OSError, UnicodeError):
+    except OSError, UnicodeError:
         return set()

@@ -12,7 +12,6 @@ import time
 from collections.abc import AsyncIterator, Callable
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import AsyncExitStack, asynccontextmanager
-from typing import TypeVar
 
 import structlog
 
@@ -55,12 +54,13 @@ COLLECTION_TIME_RATIO = 0.01
 _M_TRIM_THRESHOLD = -1
 _M_MMAP_THRESHOLD = -3
 
-_Settings = TypeVar("_Settings", bound=ProcessSettings)
 
 log = structlog.get_logger(__name__)
 
 
-def apply_memory_budget(settings: _Settings, budget: MemoryBudget = process_budget) -> _Settings:
+def apply_memory_budget[Settings: ProcessSettings](
+    settings: Settings, budget: MemoryBudget = process_budget
+) -> Settings:
     """Set the limit of the budget, and return the settings with the sizes that follow from it."""
     container_bytes = cgroups.read_memory_limit()
     limit_bytes = settings.memory_budget_bytes

@@ -99,7 +99,7 @@ class ProbeServer:
                 if not writer.is_closing():
                     writer.write(refusal or self._handle_request(head))
                     await writer.drain()
-        except (OSError, TimeoutError, asyncio.IncompleteReadError, asyncio.LimitOverrunError):
+        except OSError, TimeoutError, asyncio.IncompleteReadError, asyncio.LimitOverrunError:
             pass  # The client disconnected or does not speak HTTP.
         finally:
             if writer in self._connections:

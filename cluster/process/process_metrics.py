@@ -64,7 +64,7 @@ class ProcessCollector(Collector):
         if self._credentials and version != self._file_version:
             try:
                 times_s = [read_expiry_times_s(each) for each in self._credentials]
-            except (OSError, ValueError):
+            except OSError, ValueError:
                 return  # The files are being replaced, and the previous ones are still in use.
             self._expiry_times_s = {
                 kind: min(each[kind] for each in times_s) for kind in times_s[0]

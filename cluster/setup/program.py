@@ -119,7 +119,7 @@ def _read_project(checkout: Path) -> dict[str, Any] | None:
     """Return the pyproject.toml of a checkout of mailraft, or None for any other directory."""
     try:
         project = tomllib.loads((checkout / "pyproject.toml").read_text("utf-8"))
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None
     is_mailraft = project.get("project", {}).get("name") == "mailraft"
     return project if is_mailraft and file_status.exists(checkout / _LOCK_TOOL) else None

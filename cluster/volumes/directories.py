@@ -95,7 +95,7 @@ def _iter_links(directory: Path, depth: int) -> Iterator[Path]:
     try:
         with os.scandir(directory) as listing:
             entries = [each for each in listing if not each.is_file(follow_symlinks=False)]
-    except (FileNotFoundError, NotADirectoryError, PermissionError):
+    except FileNotFoundError, NotADirectoryError, PermissionError:
         return  # Nothing is written to a directory of another user, such as lost+found.
     for entry in entries:
         is_directory = os.path.isdir(entry)  # noqa: PTH112  # EACCES

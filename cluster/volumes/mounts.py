@@ -97,7 +97,7 @@ def read_mount_points(fstab: Path) -> list[Path]:
     """Return the directories on which fstab(5) mounts another directory or a file system."""
     try:
         rows = _read_rows(fstab)
-    except (FileNotFoundError, PermissionError):
+    except FileNotFoundError, PermissionError:
         return []  # A container has no such file, and the units also wait for their mounts.
     entries = [row for row in rows if len(row) > 2 and not row[0].startswith("#")]
     return [

@@ -74,7 +74,7 @@ class Survey:
     def _load(self, name: str) -> Answers:
         try:
             return dict(json.loads((self._root / SURVEY_FILE).read_bytes())[name])
-        except (OSError, ValueError, KeyError, TypeError):
+        except OSError, ValueError, KeyError, TypeError:
             return {}
 
     def _ask_for_ciphers(self) -> Answers:
@@ -97,7 +97,7 @@ def read_attribute(path: Path) -> str:
     """Return the value of an attribute in sysfs, or "" if the device does not have it."""
     try:
         return os.fsdecode(path.read_bytes()).strip()
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return ""
 
 
@@ -132,7 +132,7 @@ def _run(name: str, *arguments: str) -> list[str]:
             timeout=_TIMEOUT_S,
             check=True,
         )
-    except (OSError, subprocess.SubprocessError):
+    except OSError, subprocess.SubprocessError:
         return []
     return os.fsdecode(result.stdout).splitlines()
 

@@ -7,7 +7,7 @@ import logging
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
-from typing import Final, TypeVar
+from typing import Final
 
 from mailraft.gateway.auth.authenticator import Authenticator, BackendUnavailableError
 from mailraft.gateway.auth.store import STORE
@@ -22,8 +22,6 @@ log = logging.getLogger(__name__)
 CONCURRENT_CALLS_MAX: Final = 8
 SLOW_FAILURE_S: Final = 1.0  # A back end that takes this long to fail is considered to hang.
 LOG_INTERVAL_S: Final = 10.0
-
-T = TypeVar("T")
 
 
 class BackendCalls:
@@ -57,7 +55,7 @@ class BackendCalls:
         finally:
             self._slots.release(owner)
 
-    async def run(
+    async def run[T](
         self, call: Awaitable[T], get_outcome: Callable[[T], str], extra_s: float = 0.0
     ) -> T:
         """Await a call for which a slot is held. Raises BackendUnavailableError if it fails."""

@@ -88,7 +88,7 @@ class HookAuthenticator(Authenticator):
         try:
             try:
                 body = await self._post(fields)
-            except (aiohttp.ServerDisconnectedError, aiohttp.ClientOSError):
+            except aiohttp.ServerDisconnectedError, aiohttp.ClientOSError:
                 # The server may have closed an idle connection just as it was reused.
                 body = await self._post(fields)
         except TimeoutError:
@@ -100,7 +100,7 @@ class HookAuthenticator(Authenticator):
             raise BackendUnavailableError(f"the request failed: {type(error).__name__}") from None
         try:
             response = json.loads(body)
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             response = None
         if not isinstance(response, dict):
             raise BackendUnavailableError("the response is not a JSON object")

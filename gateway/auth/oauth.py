@@ -164,7 +164,7 @@ class OAuthAuthenticator(Authenticator):
                 if float(claims["exp"]) <= time.time():
                     raise jwt.ExpiredSignatureError
                 return claims
-            except (jwt.InvalidSignatureError, jwt.InvalidKeyError):
+            except jwt.InvalidSignatureError, jwt.InvalidKeyError:
                 continue
             except _PARSE_ERRORS as error:
                 reasons = (text for kind, text in _REASONS.items() if isinstance(error, kind))

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import json
 from collections.abc import Mapping, Sequence
-from typing import Any, TypeAlias
+from typing import Any
 
-RequiredClaims: TypeAlias = Mapping[str, Sequence[str | int | bool]]
+type RequiredClaims = Mapping[str, Sequence[str | int | bool]]
 
 
 def find_claim(claims: object, path: str) -> object:

@@ -172,7 +172,7 @@ async def fetch_json(
         raise BackendUnavailableError(f"{type(error).__name__}: {error}") from None
     try:
         document = json.loads(body)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         document = None
     if not isinstance(document, dict):
         raise BackendUnavailableError(f"the response of {url} is not a JSON object")
@@ -196,7 +196,7 @@ def _parse_key(member: object, algorithms: Sequence[str]) -> Iterator[SigningKey
             continue
         try:
             key = jwt.PyJWK(member, algorithm)
-        except (jwt.PyJWTError, ValueError, TypeError, KeyError):
+        except jwt.PyJWTError, ValueError, TypeError, KeyError:
             continue
         if member["kty"] != "RSA" or key.key.key_size >= RSA_KEY_MIN_BITS:
             yield SigningKey(member.get("kid"), algorithm, key)

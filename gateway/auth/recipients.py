@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 from mailraft.accounts.domains.table import DomainTable
 from mailraft.gateway.auth.authenticator import Authenticator
@@ -24,8 +24,6 @@ from mailraft.wire.caches import BudgetedTtlCache
 # is cached as unknown, so that time is short.
 KNOWN_TTL_S, UNKNOWN_TTL_S = 60.0, 5.0
 CACHED_ADDRESSES_MAX: Final = 10_000
-
-T = TypeVar("T")
 
 
 class BackendUser(NamedTuple):
@@ -137,7 +135,7 @@ class ExternalRecipients:
         addresses = (MailAddress.parse(fold(each)) for each in texts)
         return [each for each in addresses if self.is_served(each)]
 
-    async def _call(self, backend: Authenticator, call: Callable[[], Awaitable[T]]) -> T:
+    async def _call[T](self, backend: Authenticator, call: Callable[[], Awaitable[T]]) -> T:
         calls = self._calls[backend]
         async with calls.acquire_slot():
             return await calls.run(call(), lambda found: "accepted" if found else "unknown_user")

@@ -166,7 +166,7 @@ class BounceMatcher:
     ) -> SubmissionRecord | None:
         try:
             return await reports.find_record(self._client, account_id, report)
-        except (errors.AccountNotFoundError, errors.AccountNotAllowedError):
+        except errors.AccountNotFoundError, errors.AccountNotAllowedError:
             return None
 
     async def _is_sending(self, account_id: str, record: SubmissionRecord) -> bool:

@@ -30,7 +30,7 @@ async def find_extension_mailbox(mail: AsyncClient, account: str, extension: str
 def _choose_mailbox(mailboxes: Sequence[mailbox_pb2.Mailbox], extension: str) -> MailboxRef:
     try:
         target = paths.find(mailboxes, extension)
-    except (errors.NotFoundError, errors.BadFieldError):
+    except errors.NotFoundError, errors.BadFieldError:
         return INBOX
     by_id = {mailbox.id: mailbox for mailbox in mailboxes}
     lineage = [target]

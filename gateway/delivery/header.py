@@ -59,7 +59,7 @@ class ReceivedHeader:
             parsed = parsedate_to_datetime(date.decode("ascii"))
             # The local time zone may differ between gateways.
             return (parsed if parsed.tzinfo else parsed.replace(tzinfo=UTC)).timestamp()
-        except (ValueError, OverflowError):
+        except ValueError, OverflowError:
             return None
 
     def _find_field(self, start: bytes) -> bytes:

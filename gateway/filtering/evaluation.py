@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import Awaitable, Callable, Sequence
 from importlib.metadata import version
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 from mailraft.accounts.addresses.resolver import LocalRecipient
 from mailraft.accounts.domains.table import DomainTable
@@ -33,8 +33,6 @@ from mailraft.sieve import (
 from mailraft.sieve.actions import PERSONAL_INDEX
 from mailraft.sieve.inclusions import INCLUDED_TOO_LARGE
 from mailraft.sieve.limits import INCLUDED_MAX_BYTES
-
-T = TypeVar("T")
 
 LOOKUPS_MAX: Final = 256
 _VERSION: Final = version("mailraft")
@@ -155,7 +153,7 @@ class Evaluation:
             return True
         return self.user_script is not None and script_index == len(self._global_scripts.before)
 
-    async def run_in_worker(self, work: Callable[[], T]) -> T:
+    async def run_in_worker[T](self, work: Callable[[], T]) -> T:
         """Call a function that may be slow in the worker thread of the account."""
         scheduler = self._resources.scheduler
         return await scheduler.run_in_worker(self._account.account_id, lambda _: work())

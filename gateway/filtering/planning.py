@@ -13,7 +13,7 @@ import unicodedata
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from functools import partial
-from typing import Final, TypeVar
+from typing import Final
 
 from mailraft.accounts.queue.entries import PREFIX
 from mailraft.accounts.scripts import memory
@@ -52,9 +52,6 @@ from mailraft.sieve import MarkDuplicate, Notify, Redirect, Reject, Result, Stor
 from mailraft.sieve.errors import quote
 from mailraft.wire import limits
 from mailraft.wire.submissions import is_load_test_account
-
-A = TypeVar("A", Notify, Redirect, Reject, Vacation)
-T = TypeVar("T")
 
 INLINE_PAYLOADS_MAX_BYTES: Final = 1024 * 1024
 ERROR_FIELD: Final = "X-Sieve-Error"
@@ -276,13 +273,13 @@ class Planner:
             self._incoming = await self._addresses.complete(incoming)
         return self._incoming
 
-    async def _compose(
+    async def _compose[A: (Notify, Redirect, Reject, Vacation)](
         self, compose: Callable[[A, IncomingMail, OutgoingPolicy], OutgoingMail], action: A
     ) -> OutgoingMail:
         work = partial(compose, action, await self._load_incoming(), self._outbox.policy)
         return await self._run(work, len(self._message.header))
 
-    async def _run(self, work: Callable[[], T], size_bytes: int) -> T:
+    async def _run[T](self, work: Callable[[], T], size_bytes: int) -> T:
         """Call a function that reads `size_bytes` of the message, in a worker if that is much."""
         if size_bytes <= INLINE_READ_MAX_BYTES:
             return work()

@@ -13,7 +13,7 @@ import time
 from collections.abc import AsyncIterator, Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager
-from typing import Final, TypeVar
+from typing import Final
 from weakref import WeakValueDictionary
 
 from mailraft.client import errors
@@ -21,7 +21,6 @@ from mailraft.sieve.message import Message
 from mailraft.sieve.message_body import Reader
 from mailraft.wire.caches import BudgetedLruCache
 
-T = TypeVar("T")
 Clock = Callable[[], float]
 
 INLINE_MAX_S: Final = 0.003
@@ -75,7 +74,7 @@ class ScriptScheduler:
         self._executor.shutdown(wait=False, cancel_futures=True)
         self._background.shutdown(wait=False, cancel_futures=True)
 
-    async def run(
+    async def run[T](
         self, account_id: str, views: MessageViews, work: Callable[[Message, Clock], T]
     ) -> T:
         """Return the result of `work`, which must be repeatable and must read the clock often."""
@@ -95,7 +94,7 @@ class ScriptScheduler:
             self._expensive.pop(account_id, None)
         return result
 
-    async def run_in_worker(self, account_id: str, work: Callable[[Clock], T]) -> T:
+    async def run_in_worker[T](self, account_id: str, work: Callable[[Clock], T]) -> T:
         """Call `work` in a worker thread, after the earlier work of the same account.
 
         Raises OverloadedError if that takes too long, so that the delivery is deferred.
@@ -104,7 +103,7 @@ class ScriptScheduler:
         async with limit_wait(), lock:
             return await self._submit(self._executor, work)
 
-    async def run_in_background(self, work: Callable[[Clock], T]) -> T:
+    async def run_in_background[T](self, work: Callable[[Clock], T]) -> T:
         """Call `work` in the one thread for jobs that take seconds, which occupy no worker.
 
         Raises OverloadedError if it does not start in time. After that, it has no time limit,
@@ -117,7 +116,7 @@ class ScriptScheduler:
         finally:
             self._background_lock.release()
 
-    async def _submit(self, executor: ThreadPoolExecutor, work: Callable[[Clock], T]) -> T:
+    async def _submit[T](self, executor: ThreadPoolExecutor, work: Callable[[Clock], T]) -> T:
         cancelled = threading.Event()
         self._jobs += 1
         try:

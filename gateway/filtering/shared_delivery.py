@@ -29,7 +29,7 @@ def convert_refusals() -> Iterator[None]:
     except errors.OverQuotaError:
         # Deferring would eventually bounce the user's mail because of somebody else's quota.
         raise MailboxUnavailableError("its owner is over quota") from None
-    except (errors.MailboxNotFoundError, errors.RightsMissingError):
+    except errors.MailboxNotFoundError, errors.RightsMissingError:
         raise MailboxUnavailableError("it has been deleted, or the rights have changed") from None
     except (errors.LimitReachedError, errors.MessageTooLargeError) as error:
         raise MailboxUnavailableError(error.message) from None

@@ -158,7 +158,7 @@ class SharedMailboxFinder:
             await self._client.get_account(name, consistency=Consistency.LEASE)
         except errors.AccountNotFoundError as error:
             return int(error.metadata.get("deleted_time_ms", "0"))
-        except (errors.BadFieldError, errors.AccountNotAllowedError):
+        except errors.BadFieldError, errors.AccountNotAllowedError:
             return None
         return None
 
@@ -168,7 +168,7 @@ class SharedMailboxFinder:
         client = unrestricted.for_principal(await self._shares.get_principal())
         try:
             granted = await client.get_my_rights(share.owner_id, consistency=Consistency.LEASE)
-        except (errors.AccountNotFoundError, errors.AccountNotAllowedError):
+        except errors.AccountNotFoundError, errors.AccountNotAllowedError:
             return None
         if not granted.has_grants:
             return None

@@ -82,7 +82,7 @@ class StoredMailFilter:
         )
         self._transfer = StoredMailTransfer(self._client, account.account_id, dry_run=dry_run)
 
-    async def run(self) -> AsyncGenerator[list[MessageChange], None]:
+    async def run(self) -> AsyncGenerator[list[MessageChange]]:
         r"""Filter the messages in UID order, and yield the changes of each page once they are made.
 
         Messages that arrive during the run, and those with the flag \Deleted, are skipped.
@@ -282,7 +282,7 @@ class StoredMailFilter:
         try:
             raw = await self._read(message, message.size_bytes)
             return raw == await self._read(copy, copy.size_bytes)
-        except (errors.MessageNotFoundError, errors.BlobCorruptError):
+        except errors.MessageNotFoundError, errors.BlobCorruptError:
             return False
 
     async def _find_mailbox(self, action: Store, change: MessageChange) -> MailboxRef | None:

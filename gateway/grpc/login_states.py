@@ -32,7 +32,7 @@ def decode_login_state(text: str) -> AuthenticatedUser:
     check_size("login_state", text, LOGIN_STATE_MAX_BYTES)
     try:
         user, *masters = map(_parse_row, json.loads(base64.urlsafe_b64decode(text)))
-    except (ValueError, TypeError, RecursionError):
+    except ValueError, TypeError, RecursionError:
         problem = "must be a value that LogIn has returned"
         raise errors.BadFieldError(fields={"login_state": problem}) from None
     return user._replace(master=masters[0] if masters else None)

@@ -86,7 +86,7 @@ class ProvisioningServicer:
         with _convert_refusals():
             try:
                 created = await create()
-            except (NameInUseError, AuthorityLimitError):
+            except NameInUseError, AuthorityLimitError:
                 # A concurrent attempt of this request may have won, which the next one recognizes.
                 created = await create()
         state = call.caller_client.session.state_of(created.account.account_id)

@@ -7,7 +7,7 @@ import time
 from collections.abc import Awaitable, Callable
 from contextlib import ExitStack
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 from weakref import WeakValueDictionary
 
 from mailraft.accounts.shares.received import ShareFinder
@@ -51,7 +51,6 @@ if TYPE_CHECKING:
     from mailraft.gateway.auth.logins import AuthenticatedUser
     from mailraft.gateway.learning.recorder import LessonRecorder
 
-T = TypeVar("T")
 Handler = Callable[["ImapConnection", Any], Awaitable[str]]
 """A function that runs one IMAP command and returns the text of its tagged OK response."""
 
@@ -265,7 +264,7 @@ class ImapConnection(MailboxSession):
                 raise ByeError(self._end_reason) from None
             raise
 
-    async def send_updates_until(self, client_input: Awaitable[T], idling: bool) -> T:
+    async def send_updates_until[T](self, client_input: Awaitable[T], idling: bool) -> T:
         """Send untagged updates as they occur until `client_input` completes; return its result."""
         self._seat.release()
         input_task = asyncio.ensure_future(client_input)

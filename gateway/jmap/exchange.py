@@ -72,7 +72,7 @@ class HttpExchange:
                         await self._pacer.checkpoint(is_long=True)
         except TimeoutError:
             raise HttpProblemError(408, "the body has not arrived in time") from None
-        except (web.RequestPayloadError, HttpProcessingError):
+        except web.RequestPayloadError, HttpProcessingError:
             raise HttpProblemError(400, "the body is malformed") from None
 
     async def begin(self, fields: Mapping[str, str], size_bytes: int | None = None) -> None:

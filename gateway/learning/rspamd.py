@@ -108,7 +108,7 @@ async def _read_start(response: aiohttp.ClientResponse) -> bytes:
 def _interpret(status: int, reason: str, body: bytes) -> tuple[LearningResult, str]:
     try:
         members = json.loads(body)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         members = None
     members = members if isinstance(members, dict) else {}
     detail = f"{status} {members.get('error', reason)}"

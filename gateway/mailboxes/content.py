@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Hashable, Sequence
 from contextlib import suppress
-from typing import TypeVar
 
 from mailraft.client import AsyncClient, MessageView, errors
 from mailraft.common.pacing import Pacer
@@ -17,7 +16,6 @@ from mailraft.mime.line_ends import convert_to_crlf
 from mailraft.mime.raw_fields import normalize_names, select_fields
 from mailraft.v1 import blob_pb2, message_pb2
 
-T = TypeVar("T")
 CONCURRENT_READS = 32  # Messages read concurrently. The client batches them into one RPC.
 SINGLE_READ_MAX_BYTES = 256 * 1024  # A message up to this size is read in one request.
 # The gateway searches this much for the end of a header. The store locates the end of a longer one.
@@ -242,7 +240,7 @@ class MessageContent:
             raise errors.MessageNotFoundError from None
 
 
-async def read_each(
+async def read_each[T](
     client: AsyncClient,
     account: str,
     messages: Sequence[message_pb2.Message],

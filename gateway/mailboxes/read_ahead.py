@@ -84,7 +84,7 @@ async def take_turn(client: AsyncClient, account: str) -> AsyncIterator[None]:
 
 async def iter_pages(
     read: PageReader, uid_sets: Iterable[common_pb2.UidSet], page_bytes: int
-) -> AsyncGenerator[Page, None]:
+) -> AsyncGenerator[Page]:
     """Yield all pages of the messages. After a full page, the next is read in the background."""
     ahead: asyncio.Future[Page] | None = None
     try:

@@ -160,7 +160,7 @@ class RelaySender:
             # session can neither lose nor duplicate it.
             try:
                 reply = await _send_mail_command(session, attempt)
-            except (SessionLostError, ServiceAccessError):
+            except SessionLostError, ServiceAccessError:
                 pass
             except RelayBusyError as error:
                 if error.throttling:

@@ -83,7 +83,7 @@ class SenderCheck:
         if fallback and claim.ref.account_id not in await self.find_senders(fallback):
             del attributes["fallback_sender"]  # The null sender may still be accepted.
 
-    async def read_chunks(self, claim: Claim, *, is_trusted: bool) -> AsyncGenerator[bytes, None]:
+    async def read_chunks(self, claim: Claim, *, is_trusted: bool) -> AsyncGenerator[bytes]:
         """Yield a queued message, or raise PermanentError before its end if it must not be sent.
 
         The bytes are checked while they are sent, because a chunk can change between two reads.

@@ -62,7 +62,7 @@ class CheckedMessage:
         self._only_chunk = only_chunk
         self._is_inspected = True
 
-    async def read_chunks(self) -> AsyncGenerator[bytes, None]:
+    async def read_chunks(self) -> AsyncGenerator[bytes]:
         """Yield the message, or raise PermanentError before its end if it must not be sent."""
         if self._only_chunk is not None:
             yield self._only_chunk

@@ -112,7 +112,7 @@ class SocketmapServer:
         try:
             async with asyncio.timeout(_OUTSIDE_TIMEOUT_S):
                 return await self._look_up(name, key)
-        except (MailraftError, TimeoutError):
+        except MailraftError, TimeoutError:
             # The domain may have been added a moment before the outage.
             if self._addresses.table.is_hosted(key.rpartition("@")[2]):
                 raise UnavailableError("the store does not respond") from None

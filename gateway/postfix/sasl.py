@@ -129,7 +129,7 @@ class _SaslConnection:
                 await self._reply("FAIL", request_id, "reason=Unsupported mechanism")
             except sasl.MalformedResponseError as error:
                 await self._reply("FAIL", request_id, f"reason={error}")
-            except (LoginThrottledError, MailraftError):
+            except LoginThrottledError, MailraftError:
                 if self._is_postfix:
                     self._reset()
                 else:

@@ -89,7 +89,7 @@ class SendingLimitPolicy:
         try:
             async with asyncio.timeout(FALLBACK_TIMEOUT_S):
                 return not await self._limiter.read_limits(account_id, Consistency.LOCAL)
-        except (errors.MailraftError, TimeoutError):
+        except errors.MailraftError, TimeoutError:
             return False
 
 

@@ -127,7 +127,7 @@ class EntryProcessor:
         """
         try:
             claim = await self._acquire(ref, new_entry)
-        except (ClaimLostError, errors.AccountNotFoundError):
+        except ClaimLostError, errors.AccountNotFoundError:
             return None
         if claim is None:
             return None

@@ -106,7 +106,7 @@ class Claim:
         """Return a document as it was committed with the entry, if this gateway still knows it."""
         return None if self._new_entry is None else self._new_entry.get_document(name)
 
-    async def read_chunks(self) -> AsyncGenerator[bytes, None]:
+    async def read_chunks(self) -> AsyncGenerator[bytes]:
         """Yield the payload in chunks of at most 1 MiB."""
         for index in range(self.entry.chunks):
             name = self.ref.get_chunk_name(index)

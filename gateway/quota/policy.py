@@ -103,9 +103,9 @@ class QuotaPolicyServer:
                 async with asyncio.timeout(LOOKUP_TIMEOUT_S):
                     await seat.take(derive_queue_name(self._addresses, address), "quota")
                     is_full = await self._is_full(address, max(size_bytes, _MESSAGE_MIN_BYTES))
-        except (AdmissionRefusedError, RestoreInProgressError):
+        except AdmissionRefusedError, RestoreInProgressError:
             return "unknown"
-        except (ExternalTargetError, AccountNotMovedError, EmptyClusterError):
+        except ExternalTargetError, AccountNotMovedError, EmptyClusterError:
             return "ok"
         except DomainSuspendedError:
             return "suspended"

@@ -100,7 +100,7 @@ class QuotaWarnings:
     async def _try_update(self, recipient: LocalRecipient) -> None:
         try:
             await self._update(recipient)
-        except (errors.EtagMismatchError, errors.AccountNotFoundError):
+        except errors.EtagMismatchError, errors.AccountNotFoundError:
             pass  # A concurrent delivery has stored the warning, or the account was deleted.
         except errors.MailraftError as error:
             self._failed[recipient.account.account_id] = True

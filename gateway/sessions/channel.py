@@ -107,7 +107,7 @@ class RelayChannel:
                 )
             self._has_warned = True
             await asyncio.sleep(STREAM_DURATION_S)
-        except (MailraftError, TimeoutError):  # The readiness probe reports an outage.
+        except MailraftError, TimeoutError:  # The readiness probe reports an outage.
             await asyncio.sleep(RETRY_S)
 
     async def _answer(self, relay: Relay, query: pb.SessionQuery, tasks: asyncio.TaskGroup) -> None:

@@ -6,7 +6,7 @@ import asyncio
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
-from typing import ClassVar, Final, Generic, NamedTuple, TypeVar
+from typing import ClassVar, Final, NamedTuple
 
 from mailraft.gateway.common.command_errors import (
     CommandError,
@@ -20,9 +20,6 @@ from mailraft.gateway.sessions.connection import CommandConnection
 # The connection is closed after more consecutive invalid commands than this.
 INVALID_COMMANDS_MAX: Final = 20
 _UNKNOWN: Final = "unknown"  # The metrics count all unknown commands under this name.
-
-ConnectionT = TypeVar("ConnectionT", bound=CommandConnection)
-ArgumentsT = TypeVar("ArgumentsT")
 
 
 class CommandSyntax(NamedTuple):
@@ -42,7 +39,7 @@ class CommandSyntax(NamedTuple):
         return sum(not each.startswith("[") for each in names) <= count <= len(names)
 
 
-class CommandDispatcher(ABC, Generic[ConnectionT, ArgumentsT]):
+class CommandDispatcher[ConnectionT: CommandConnection, ArgumentsT](ABC):
     """Reads the commands of a connection and runs them. A subclass provides the syntax."""
 
     commands: ClassVar[Mapping[str, CommandSyntax]]

@@ -46,7 +46,7 @@ class LastLoginReporter:
         account_id, _ = key = await self._queue.get()
         try:
             await self._client.for_incarnation(*key).record_login(account_id)
-        except (errors.FeatureNotEnabledError, errors.AccountNotFoundError):
+        except errors.FeatureNotEnabledError, errors.AccountNotFoundError:
             return
         except MailraftError:
             self._reported.pop(key, None)  # The account's next login is reported again.

@@ -174,5 +174,5 @@ def _format_time(time_s: int | None) -> str:
         return "an unknown time"
     try:
         return f"{dt.datetime.fromtimestamp(time_s, dt.UTC):%Y-%m-%dT%H:%M:%SZ}"
-    except (OverflowError, ValueError, OSError):
+    except OverflowError, ValueError, OSError:
         return f"Unix time {time_s}"

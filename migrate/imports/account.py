@@ -25,7 +25,7 @@ class ImportAccount:
         """Return the bytes of a stored message, or b"" if it is expunged or damaged."""
         try:
             return await self.client.fetch_body(self.name, message_id)
-        except (errors.MessageNotFoundError, errors.BlobCorruptError):
+        except errors.MessageNotFoundError, errors.BlobCorruptError:
             return b""
 
     async def get_messages(

@@ -178,7 +178,7 @@ class MailboxMapper:
                 # The mail of a former Trash must not expire under its new name.
                 role=None if mailbox.role == int(role) else MailboxRole.NONE,
             )
-        except (errors.MailboxExistsError, errors.LimitReachedError):
+        except errors.MailboxExistsError, errors.LimitReachedError:
             return False  # The messages are then moved one by one.
         self._account.report.notes.append(
             f"the mailbox {mailbox.name!r} was renamed to {'/'.join(path)!r}, as in the source"
@@ -324,7 +324,7 @@ class MailboxMapper:
         floor = max(self._modseq_floor, folder.highest_modseq + MODSEQ_MARGIN)
         try:
             await update(uid_validity=uid_validity, highest_modseq=min(floor, MODSEQ_FLOOR_MAX))
-        except (errors.FeatureNotEnabledError, errors.BadFieldError):  # 0.4.0 raises the latter.
+        except errors.FeatureNotEnabledError, errors.BadFieldError:  # 0.4.0 raises the latter.
             if uid_validity is not None:
                 await update(uid_validity=uid_validity)
             if _MODSEQ_NOT_RAISED not in self._account.report.notes:

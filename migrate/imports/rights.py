@@ -178,7 +178,7 @@ class RightsImport:
         # The lookup prefers the owner's domain to an account with exactly this name.
         try:
             await self._client.get_account(name)
-        except (errors.AccountNotFoundError, errors.AccountNotAllowedError):
+        except errors.AccountNotFoundError, errors.AccountNotAllowedError:
             return False
         return True
 

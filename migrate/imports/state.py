@@ -180,7 +180,7 @@ class ImportState:
             raise SettingsError(
                 f"{path} cannot be used: {error}", "another import may be running"
             ) from None
-        except (sqlite3.DatabaseError, ValueError):
+        except sqlite3.DatabaseError, ValueError:
             state.close()
             raise SettingsError(
                 f"{path} is not an import state file", "move or delete the file"

@@ -5,11 +5,8 @@ from __future__ import annotations
 import asyncio
 import threading
 from collections.abc import Callable, Iterator
-from typing import TypeVar
 
 from mailraft.migrate.sources.source import ImportSource, SourceItem
-
-T = TypeVar("T")
 
 
 class ThreadedSource:
@@ -25,7 +22,7 @@ class ThreadedSource:
                 return
             yield item
 
-    async def run(self, read: Callable[[], T]) -> T:
+    async def run[T](self, read: Callable[[], T]) -> T:
         """Call a function that reads the source in a thread, and return its result."""
         reading = asyncio.ensure_future(asyncio.to_thread(read))
         try:

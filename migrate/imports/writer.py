@@ -272,5 +272,5 @@ def _to_datetime(received_ms: int | None) -> dt.datetime | None:
         return None
     try:
         return dt.datetime.fromtimestamp(received_ms / 1000, dt.UTC)
-    except (OverflowError, ValueError, OSError):
+    except OverflowError, ValueError, OSError:
         return None

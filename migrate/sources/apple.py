@@ -76,7 +76,7 @@ def get_mailbox_path(path: PurePath) -> tuple[str, ...]:
 def _parse_properties(text: bytes) -> dict[str, object]:
     try:
         parsed = plistlib.loads(text.strip())
-    except (ValueError, ExpatError, plistlib.InvalidFileException):
+    except ValueError, ExpatError, plistlib.InvalidFileException:
         return {}
     return parsed if isinstance(parsed, dict) else {}
 

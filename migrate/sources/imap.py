@@ -10,7 +10,7 @@ from dataclasses import replace
 from functools import partial
 from itertools import accumulate, chain, count
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 from urllib.parse import unquote, urlsplit
 
 from imapclient import IMAPClient, SocketTimeout
@@ -49,7 +49,6 @@ from mailraft.migrate.sources.source import (
 from mailraft.mime.encoded_words import decode_words
 from mailraft.wire.limits import UPLOAD_MAX_BYTES
 
-T = TypeVar("T")
 Fetched = dict[bytes, Any] | str  # The FETCH data items of a message, or an error message.
 
 PORTS = {"imap": 143, "imaps": 993}
@@ -99,7 +98,7 @@ def open_server(
     try:
         parts = urlsplit(url)
         port = parts.port or PORTS[parts.scheme]
-    except (ValueError, KeyError):
+    except ValueError, KeyError:
         raise SettingsError(f"{url} is not a valid IMAP URL", "imaps://user@host") from None
     if parts.password is not None:
         hint = f"put it in {PASSWORD_VARIABLE} or a file, because other users can see arguments"
@@ -382,7 +381,7 @@ class ImapSource:
 
     # ---- The connection --------------------------------------------------------------------------
 
-    def _run_command(self, name: bytes, command: Callable[[IMAPClient], T]) -> T:
+    def _run_command[T](self, name: bytes, command: Callable[[IMAPClient], T]) -> T:
         """Run a command in the named folder. Raises IMAPClientError for a NO or BAD response."""
         backoff, reconnected = ThrottleBackoff(self._host), False
         while True:
@@ -411,7 +410,7 @@ class ImapSource:
                 self._client.shutdown()
             self._client = None
 
-    def _run_command_once(self, name: bytes, command: Callable[[IMAPClient], T]) -> T:
+    def _run_command_once[T](self, name: bytes, command: Callable[[IMAPClient], T]) -> T:
         if self._client is None:
             self._selected = b""
             try:

@@ -74,7 +74,7 @@ class ShardClockKeeper(clock_pb2_grpc.ClockServiceServicer):
         self._set_conflict_s(max(report.ahead_ms, abs(report.client_ahead_ms)) / 1000)
         try:
             now_ms = self._read_trusted_ms()
-        except (errors.NoLeaderError, errors.FeatureNotEnabledError):
+        except errors.NoLeaderError, errors.FeatureNotEnabledError:
             return False
         due = []
         for replica in self._list_pending():

@@ -68,5 +68,5 @@ class StoreTokens:
             return {}
         try:
             return {name: list(each) for name, each in json.loads(self._path.read_bytes()).items()}
-        except (FileNotFoundError, ValueError, TypeError, AttributeError):
+        except FileNotFoundError, ValueError, TypeError, AttributeError:
             return {}  # The other nodes identify the cluster, as they do after the loss of a disk.

@@ -78,7 +78,7 @@ class DeletionSearch:
                 if series is self._writer.main and data:
                     self._response.start_ms = lines.parse_time_ms(lines.get_time(data))
                     self._response.is_rotated = number > 1
-            except (ValueError, KeyError, TypeError):
+            except ValueError, KeyError, TypeError:
                 self._problems[f"the file {path} is damaged"] = None
 
     def _search_file(self, data: bytes) -> None:

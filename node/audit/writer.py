@@ -250,7 +250,7 @@ class DeletionLogWriter:
                 record = json.loads(line)
                 account = record["account"]
                 time_ms = lines.parse_time_ms(record["time"])
-            except (ValueError, KeyError, TypeError):
+            except ValueError, KeyError, TypeError:
                 continue  # A crash has torn this line, and has a gap of its own.
             self._add_gap(LogGap(account, reason, time_ms, time_ms, 1))
 

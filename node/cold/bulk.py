@@ -65,7 +65,7 @@ def read_bodies(bucket: Bucket, keys: KeyRing, locations: Iterable[BodyLocation]
             try:
                 stored = segments.read(each.offset_bytes, each.length_bytes)
                 bodies.verify(stored)
-            except (DecryptionError, bodies.BodyCorruptError):
+            except DecryptionError, bodies.BodyCorruptError:
                 result.lost[each.position] = f"the pack {pack.name} is damaged"
             else:
                 result.found[each.position] = stored

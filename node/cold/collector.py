@@ -183,7 +183,7 @@ def needs_repack(
         return True
     try:
         return read_key_id(pack.encryption_header) != key_id
-    except (DecryptionError, NewerEncryptionError):
+    except DecryptionError, NewerEncryptionError:
         return False  # This node cannot read the pack, so it cannot repack it either.
 
 

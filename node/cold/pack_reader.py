@@ -122,7 +122,7 @@ def _salvage(
             segments = opened.keys.decrypt_segments(
                 record.name, record.encryption_header, record.size_bytes, start, data[start:end]
             )
-        except (DecryptionError, NewerEncryptionError, UnknownKeyError):
+        except DecryptionError, NewerEncryptionError, UnknownKeyError:
             continue
         stored = segments[offset_bytes % SEGMENT_BYTES :][:length_bytes]
         if len(stored) == length_bytes:

@@ -21,7 +21,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence, Set
 from operator import attrgetter
 from random import Random
-from typing import TYPE_CHECKING, Any, Generic, NoReturn, TypeVar, overload
+from typing import TYPE_CHECKING, Any, NoReturn, overload
 
 from pysyncobj import FAIL_REASON, SyncObj, SyncObjConf, syncobj  # noqa: TID251
 from pysyncobj.node import Node as PysyncobjNode  # noqa: TID251
@@ -103,10 +103,8 @@ syncobj.PIPE_NOTIFIER_ENABLED = False  # It would leak two file descriptors per 
 syncobj.createPoller = lambda _type: _NoPoller()
 syncobj.createJournal = lambda journal: journal  # conf.journalFile holds the journal object itself.
 
-T = TypeVar("T")
 
-
-class PrivateAttribute(property, Generic[T]):
+class PrivateAttribute[T](property):
     """A property that exposes a private attribute of SyncObj under a readable name.
 
     The getter is an attrgetter, so a read executes no Python code. One step makes hundreds of

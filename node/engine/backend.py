@@ -114,7 +114,7 @@ class Backend(Protocol):
     def approximate_bytes(self) -> int:
         """Return the approximate disk space that the store's files occupy."""
 
-    def evict_cached_blocks(self) -> Generator[None, None, None]:
+    def evict_cached_blocks(self) -> Generator[None]:
         """Empty the block cache in short steps, and yield after each of them.
 
         Blocks that are pinned or in use stay cached. The caller must close the generator.

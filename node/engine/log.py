@@ -96,7 +96,7 @@ class GroupLog:
             key = keys.body(self._group, generation, index, ordinal)
             try:
                 verify_body(self._backend.get(keys.BODY, key) or b"")
-            except (CorruptionError, BodyCorruptError):
+            except CorruptionError, BodyCorruptError:
                 damaged.append(ordinal)
         return damaged
 

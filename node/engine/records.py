@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import TypeVar
 
 from google.protobuf.message import DecodeError, Message
 
@@ -59,10 +58,7 @@ class AppliedPosition:
     digest: bytes
 
 
-_M = TypeVar("_M", bound=Message)
-
-
-def _parse(record: _M, data: bytes, *, newest: int = FORMAT) -> _M:
+def _parse[M: Message](record: M, data: bytes, *, newest: int = FORMAT) -> M:
     """Parse `data` into a record that has a `format` field, and check the format.
 
     Raises CorruptionError or UnknownFormatError.

@@ -343,7 +343,7 @@ class RocksBackend:
     def approximate_bytes(self) -> int:
         return sum(map(_allocated_bytes, self._path.iterdir()))
 
-    def evict_cached_blocks(self) -> Generator[None, None, None]:
+    def evict_cached_blocks(self) -> Generator[None]:
         # rocksdict can neither bypass the cache nor erase single blocks, so the cache is shrunk.
         try:
             for capacity_bytes in reversed(range(0, self._cache_bytes, EVICTION_STEP_BYTES)):

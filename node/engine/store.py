@@ -668,7 +668,7 @@ class NodeStore:
         """Make the next flush replace the damaged watermark file."""
         self._watermark.request_rewrite()
 
-    def evict_cached_blocks(self) -> Generator[None, None, None]:
+    def evict_cached_blocks(self) -> Generator[None]:
         """Empty the block cache in short steps. The caller must close the generator."""
         return self._backend.evict_cached_blocks()
 

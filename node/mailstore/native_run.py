@@ -105,5 +105,5 @@ def _fill_in_slots(requested_keys: list[bytes], slots: dict[bytes, bytes]) -> li
 def _prefix_or_empty(account_id: bytes) -> bytes:
     try:
         return account_key_prefix(account_id.decode())
-    except (MailstoreError, UnicodeDecodeError):
+    except MailstoreError, UnicodeDecodeError:
         return b""

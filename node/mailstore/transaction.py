@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
 from operator import itemgetter
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from google.protobuf.message import Message
 
@@ -27,7 +27,6 @@ from mailraft.node.common.interfaces import (
 from mailraft.node.mailstore import rules
 from mailraft.node.mailstore.rights.delegate import Delegate
 
-M = TypeVar("M", bound=Message)
 _Value = bytes | Message | None  # None marks a deleted key.
 _MISSING = object()
 _FIRST = itemgetter(0)
@@ -69,7 +68,7 @@ class Transaction:
             return [self.get(key) for key in row_keys]
         return self._view.get_many(row_keys)
 
-    def read(self, key: bytes, kind: type[M]) -> M | None:
+    def read[M: Message](self, key: bytes, kind: type[M]) -> M | None:
         """Return the record stored under `key`, or None. It is shared and must not be modified."""
         value = self._find(key)
         return kind.FromString(value) if type(value) is bytes else value  # type: ignore[return-value]  # keys have one kind of record each
@@ -121,7 +120,7 @@ class Transaction:
 
     # ---- Writing ---------------------------------------------------------------------------------
 
-    def edit(self, key: bytes, kind: type[M]) -> M | None:
+    def edit[M: Message](self, key: bytes, kind: type[M]) -> M | None:
         """Return the record stored under `key` for editing in place, or None if there is none.
 
         The record may be modified until the next begin().
@@ -140,7 +139,9 @@ class Transaction:
         self._writes[key] = record
         return record
 
-    def edit_or_create(self, key: bytes, kind: type[M], *, never_stored: bool = False) -> M:
+    def edit_or_create[M: Message](
+        self, key: bytes, kind: type[M], *, never_stored: bool = False
+    ) -> M:
         """Return the record stored under `key` for editing in place, creating it if necessary.
 
         Pass `never_stored` to skip the lookup in the view if the key cannot exist there.

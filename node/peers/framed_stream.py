@@ -102,7 +102,7 @@ class FramedStream(OutgoingStream, asyncio.Protocol):
             payload = self._decoder.next_frame()
             if payload is not None:
                 self._reply.set_result(peer_service_pb2.HelloReply.FromString(payload))
-        except (FrameTooLargeError, DecodeError):
+        except FrameTooLargeError, DecodeError:
             self._fail("the response is not that of a mailraft peer port")
 
     def pause_writing(self) -> None:

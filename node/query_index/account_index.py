@@ -8,7 +8,6 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from itertools import islice
-from typing import TypeVar
 
 import numpy as np
 
@@ -34,8 +33,6 @@ _CHUNK_ROWS = 64
 # Scanning this many consecutive records is faster than looking up one of them.
 _SCANNED_ROWS_PER_LOOKUP = 3
 _OVERHEAD_BYTES = 4_096
-
-_Result = TypeVar("_Result")
 
 
 @dataclass(slots=True)
@@ -76,10 +73,10 @@ class AccountIndex:
                 return
             del self.lists[definition]
 
-    def compute(self, function: Callable[[], _Result], passes: int = 1) -> Steps[_Result]:
+    def compute[Result](self, function: Callable[[], Result], passes: int = 1) -> Steps[Result]:
         """Call a function that may make some passes over the table, without delaying the loop."""
 
-        def run() -> _Result:
+        def run() -> Result:
             try:
                 return function()
             except BaseException:  # For example, a lack of memory may have left half of an update.

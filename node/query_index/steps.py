@@ -8,17 +8,15 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Generator
 from contextlib import suppress
-from typing import TypeVar
 
 from mailraft.node.mailstore.queries.text_conditions import Pause
 
-_Result = TypeVar("_Result")
-Steps = Generator[Pause, None, _Result]
+type Steps[Result] = Generator[Pause, None, Result]
 
 
-def wait_for(start: Callable[[], Awaitable[_Result]]) -> Steps[_Result]:
+def wait_for[Result](start: Callable[[], Awaitable[Result]]) -> Steps[Result]:
     """Pause until an asynchronous function has finished, and return its result."""
-    results: list[_Result] = []
+    results: list[Result] = []
 
     async def store_result() -> None:
         results.append(await start())
@@ -27,7 +25,7 @@ def wait_for(start: Callable[[], Awaitable[_Result]]) -> Steps[_Result]:
     return results[0]
 
 
-async def run_in_thread(function: Callable[[], _Result]) -> _Result:
+async def run_in_thread[Result](function: Callable[[], Result]) -> Result:
     """Call a function on a worker thread.
 
     A cancellation waits for the function, so that the caller holds its lock until then.

@@ -101,7 +101,7 @@ class TableFiles:
         path = self._build_path(prefix)
         try:
             return _read_header(path), path.stat().st_mtime
-        except (OSError, ValueError):
+        except OSError, ValueError:
             return TableHeader(TableProgress()), 0.0
 
     def sweep(self) -> list[TableHeader]:
@@ -192,7 +192,7 @@ def _read_table(file: BufferedReader) -> tuple[QueryTable, TableProgress]:
     try:
         labels, sizes = contents if header.has_text else (contents, {})
         texts = {name: list(map(read_buffer, sizes[name])) for name in sizes}
-    except (TypeError, LookupError):
+    except TypeError, LookupError:
         raise ValueError("its list of columns is damaged") from None
     rows = read_buffer(end - file.tell())
     if file.read() != checksum.digest():

@@ -119,7 +119,7 @@ async def import_copy(
 
 async def _admit_frames(
     space: CopySpace, group: GroupId, frames: AsyncIterator[tuple[int, bytes]]
-) -> AsyncGenerator[tuple[int, bytes], None]:
+) -> AsyncGenerator[tuple[int, bytes]]:
     """Yield the frames of a copy for as long as they fit on the disk. Raises CopySpaceError."""
     received_bytes = 0
     entry_bytes = 0  # The entries stay in memory until the copy becomes live.

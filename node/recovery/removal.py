@@ -91,5 +91,5 @@ class RemovalPolicy:
             return count_forced_recoveries(configuration.version)
         try:
             return count_forced_recoveries(self._store.measure_extent(group).configuration.version)
-        except (EngineError, LogCorruptError):
+        except EngineError, LogCorruptError:
             return 0

@@ -10,7 +10,7 @@ from __future__ import annotations
 import logging
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import aclosing
-from typing import Any, TypeVar
+from typing import Any
 
 import grpc
 
@@ -55,7 +55,6 @@ log = logging.getLogger(__name__)
 LEADER_CONTACT_S = 5.0
 
 Context = grpc.aio.ServicerContext[Any, Any]
-_T = TypeVar("_T")
 
 
 class RecoveryService(recovery_service_pb2_grpc.RecoveryServiceServicer):
@@ -324,12 +323,12 @@ class RecoveryService(recovery_service_pb2_grpc.RecoveryServiceServicer):
             return self._hosting.force_with_copy(request.group, writes)
         return self._hosting.force(request.group)
 
-    async def _run_between_steps(self, work: Callable[[], _T]) -> _T:
+    async def _run_between_steps[T](self, work: Callable[[], T]) -> T:
         """Run `work` between two Raft steps, and return its result or raise its error here.
 
         Otherwise the error would be raised in the runtime's loop.
         """
-        outcome: list[_T | Exception] = []
+        outcome: list[T | Exception] = []
 
         def run_guarded() -> None:
             try:

@@ -251,7 +251,7 @@ class BodyRepairer:
         except UnknownGroupError:  # The replica was moved away.
             for position in positions:
                 self.missing.remove(group, position)
-        except (CorruptionError, LogCorruptError):  # A table must be repaired first.
+        except CorruptionError, LogCorruptError:  # A table must be repaired first.
             for entry in filter(None, map(self.missing.get(group).get, positions)):
                 entry.due_s = time.monotonic() + RETRY_S
             return  # The reports stay, because they were not examined.

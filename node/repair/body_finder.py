@@ -48,7 +48,7 @@ def read_now(read: Callable[[int, int], bytes | None], position: Position) -> by
         if stored is None:
             return BodyFault.ABSENT
         bodies.verify(stored)
-    except (ReadFailedError, DiskError):
+    except ReadFailedError, DiskError:
         return BodyFault.UNREADABLE
     except FileDamagedError as error:
         return BodyFault.CORRUPT if error.body_key else BodyFault.TABLE_DAMAGED

@@ -85,6 +85,6 @@ def matches_entry(
             for ordinal in range(record.body_count)
         )
         records.decode_entry(group, index, record, entry_bodies)
-    except (LogCorruptError, CorruptionError):
+    except LogCorruptError, CorruptionError:
         return False
     return True

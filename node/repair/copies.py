@@ -95,7 +95,7 @@ class KeptCopies:
 
     async def frames(
         self, name: str, group: GroupId, last_index: int
-    ) -> AsyncGenerator[tuple[int, bytes], None]:
+    ) -> AsyncGenerator[tuple[int, bytes]]:
         """Yield the frames in which copy_reader sends a group's copy.
 
         Raises UnreadableCopyError.
@@ -107,7 +107,7 @@ class KeptCopies:
 
     async def list_mail(
         self, name: str, group: GroupId, *, with_settings: bool = False
-    ) -> AsyncGenerator[pb.ListCopiedMailResponse, None]:
+    ) -> AsyncGenerator[pb.ListCopiedMailResponse]:
         """Yield the accounts and the messages of a group's copy. Raises UnreadableCopyError."""
         options = [copy_reader.SETTINGS_ARGUMENT] if with_settings else []
         frames = _read(self._find_database(name), str(group), copy_reader.MAIL_ARGUMENT, *options)
@@ -217,7 +217,7 @@ def _size_bytes(database: Path) -> int:
     return sum(each.stat().st_size for each in database.iterdir())
 
 
-async def _read(database: Path, *arguments: str) -> AsyncGenerator[tuple[int, bytes], None]:
+async def _read(database: Path, *arguments: str) -> AsyncGenerator[tuple[int, bytes]]:
     """Run copy_reader on a store, and yield its frames.
 
     Raises UnreadableCopyError.

@@ -50,7 +50,7 @@ async def check_rows(
     position: ScrubPosition,
     report: ReportBody,
     sizer: StepSizer | None = None,
-) -> AsyncGenerator[tuple[int, int], None]:
+) -> AsyncGenerator[tuple[int, int]]:
     """Verify a replica's log, and then its bodies and its state from `position`, which advances."""
     sizer = sizer or StepSizer()
     async for step in check_log(store, group, report, sizer):
@@ -76,7 +76,7 @@ async def check_rows(
 
 async def check_log(
     store: NodeStore, group: GroupId, report: ReportBody, sizer: StepSizer | None = None
-) -> AsyncGenerator[tuple[int, int], None]:
+) -> AsyncGenerator[tuple[int, int]]:
     """Verify the entries of a replica's log together with their bodies."""
     store.log(group)  # This fails if the extent of the log cannot be read.
     # The end is fixed, because a slow check would never catch up with a busy log.

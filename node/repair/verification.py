@@ -97,7 +97,7 @@ class ReplicaVerifier:
             async with aclosing(steps):
                 async for rows, size_bytes in steps:
                     await self._throttle.pace(size_bytes, rows, ROWS_PER_S)
-        except (FileDamagedError, UnknownGroupError, errors.MailraftError):
+        except FileDamagedError, UnknownGroupError, errors.MailraftError:
             return False  # The store has reported any damaged file.
         except (CorruptionError, LogCorruptError) as error:
             await self._on_damaged(group, str(error))

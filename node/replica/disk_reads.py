@@ -22,7 +22,6 @@ from concurrent.futures import Executor
 from contextlib import suppress
 from contextvars import copy_context
 from functools import partial
-from typing import TypeVar
 
 from mailraft.common.background import count_cpu
 from mailraft.node.common.interfaces import Entry, GroupId, LogCorruptError, View
@@ -33,12 +32,10 @@ from mailraft.node.engine.view import StateView
 
 FORK_POLL_S = 0.01
 
-_Result = TypeVar("_Result")
 
-
-async def read(
-    readers: Executor, function: Callable[[], _Result], sizer: StepSizer | None = None
-) -> _Result:
+async def read[Result](
+    readers: Executor, function: Callable[[], Result], sizer: StepSizer | None = None
+) -> Result:
     """Return the result of a function that runs on a reader thread. Raises StoreClosedError.
 
     Its duration is added to the current step of `sizer`.
@@ -58,9 +55,9 @@ async def read(
         del future  # Its error would form a reference cycle, which keeps the scan open.
 
 
-async def iterate(
-    readers: Executor, steps: Iterator[_Result], sizer: StepSizer | None = None
-) -> AsyncIterator[_Result]:
+async def iterate[Result](
+    readers: Executor, steps: Iterator[Result], sizer: StepSizer | None = None
+) -> AsyncIterator[Result]:
     """Yield the items of an iterator that advances on a reader thread."""
     while (step := await read(readers, lambda: next(steps, None), sizer)) is not None:
         yield step

@@ -307,7 +307,7 @@ class Replica:
         elif bounded and self.age_ms() > max_age_ms:
             try:
                 await self._wait_for_read_index(min(deadline_s, start_s + PROBE_S))
-            except (errors.NotLeaderError, errors.NoLeaderError, errors.QuorumUnavailableError):
+            except errors.NotLeaderError, errors.NoLeaderError, errors.QuorumUnavailableError:
                 raise self.lagging_error(f"its data may be older than {max_age_ms} ms") from None
         age_ms = self.age_ms(start_s)
         if age_ms > (min(REFRESH_S * 1000, max_age_ms / 2) if bounded else REFRESH_S * 1000):

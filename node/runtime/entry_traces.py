@@ -9,7 +9,6 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from dataclasses import dataclass
-from typing import TypeVar
 
 from mailraft.internal.v1 import raft_pb2
 from mailraft.node.common.interfaces import GroupId
@@ -24,7 +23,6 @@ TRACES_PER_ENTRY_MAX = 8
 TRACES_PER_FRAME_MAX = 512
 
 _Key = tuple[GroupId, int]
-_Value = TypeVar("_Value")
 
 
 @dataclass(slots=True)
@@ -114,7 +112,7 @@ class EntryTraces:
         return (each for entry in self._followed.values() for each in entry)
 
 
-def _put(entries: dict[_Key, _Value], key: _Key, value: _Value) -> None:
+def _put[Value](entries: dict[_Key, Value], key: _Key, value: Value) -> None:
     entries[key] = value
     if len(entries) > ENTRIES_MAX:
         del entries[next(iter(entries))]

@@ -171,7 +171,7 @@ class Chunk:
 
     def read_texts(self) -> list[StoredText]:
         parts = zip(*map(self.read_values, TextPart), strict=True)
-        return list(map(StoredText, self.numbers, self.fingerprints, parts))
+        return list(map(StoredText, self.numbers, self.fingerprints, parts, strict=True))
 
     def search(self, query: TextQuery) -> list[int]:
         """Return the numbers of the messages that satisfy a condition."""

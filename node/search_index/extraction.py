@@ -66,7 +66,7 @@ class TextExtractor:
             return StoredText(record.message, text.fingerprint, text.parts)
         try:
             searchable, summary = _parse(queries.locate_body(view, record), source)
-        except (EngineError, BodiesPendingError):
+        except EngineError, BodiesPendingError:
             raise
         except Exception as error:  # noqa: BLE001 - no message may stop the indexing of the others
             # A handler that keeps the error would keep its scan, and so the lock on the store.
@@ -103,7 +103,7 @@ def _summarize_large(row: queries.BodyRow, source: BodySource) -> bytes:
 
     try:
         return serialize_summary(ChunkedBytes([each.size_bytes for each in parts], load_chunk))
-    except (_SummaryOmittedError, bodies.BodyCorruptError):
+    except _SummaryOmittedError, bodies.BodyCorruptError:
         return b""
 
 

@@ -18,7 +18,7 @@ from collections.abc import Callable, Collection, Generator, Iterable, Sequence
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from mailraft.common.background import (
     BackgroundTask,
@@ -84,8 +84,6 @@ MISSING_SUMMARIES_MIN = 8
 URGENT_MESSAGES_MIN = 32
 _STATUS_ACCOUNTS = 100  # The accounts that a status report reads before it yields.
 _QUEUED_ACCOUNTS = 10_000  # The accounts that a scan adds to the queue before it yields.
-
-_Result = TypeVar("_Result")
 
 
 @dataclass(frozen=True, slots=True)
@@ -568,10 +566,10 @@ class SearchIndex:
         copies = await self._leaders.request(leader, replica.group, positions) if positions else ()
         return batches.assign_copies(updates, positions, copies, may_wait and not self._fills)
 
-    async def _run(self, shard: ShardIndex, work: Generator[None, None, _Result]) -> _Result:
+    async def _run[Result](self, shard: ShardIndex, work: Generator[None, None, Result]) -> Result:
         """Run a generator on the writer thread in paced steps, and return its result."""
         writer, replica, deletions = self._threads.writer, shard.replica, shard.file.deletions
-        finished: list[_Result] = []
+        finished: list[Result] = []
         try:
             while not finished:
                 if shard.file.deletions != deletions or replica is None or replica.stopped:
@@ -588,9 +586,9 @@ class SearchIndex:
                 writer.submit(work.close)
         return finished[0]
 
-    async def _read(
-        self, shard: ShardIndex, function: Callable[[IndexReader], _Result]
-    ) -> _Result | None:
+    async def _read[Result](
+        self, shard: ShardIndex, function: Callable[[IndexReader], Result]
+    ) -> Result | None:
         deletions = shard.file.deletions
         try:
             return await shard.file.read(function)
@@ -626,9 +624,9 @@ class SearchIndex:
         shard.retry_delay_s = min(RETRY_MAX_S, 2 * shard.retry_delay_s)
 
 
-def _open_and(
-    file: ShardFile, function: Callable[..., Generator[None, None, _Result]], *arguments: Any
-) -> Generator[None, None, _Result]:
+def _open_and[Result](
+    file: ShardFile, function: Callable[..., Generator[None, None, Result]], *arguments: Any
+) -> Generator[None, None, Result]:
     """Open a file for writing at the first step, run a generator function on it, and commit."""
     db = file.open_writer()
     result = yield from function(db, *arguments)
@@ -636,14 +634,14 @@ def _open_and(
     return result
 
 
-def _erase_deleted_text(db: IndexWriter) -> Generator[None, None, None]:
+def _erase_deleted_text(db: IndexWriter) -> Generator[None]:
     db.erase_deleted_text()
     yield
 
 
-def _run_step(
-    work: Generator[None, None, _Result],
-    finished: list[_Result],
+def _run_step[Result](
+    work: Generator[None, None, Result],
+    finished: list[Result],
     budget: BackgroundBudget,
     busy_step_s: float,
 ) -> float:

@@ -9,7 +9,6 @@ from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
 from pathlib import Path
-from typing import TypeVar
 
 from mailraft.common import file_status
 from mailraft.node.common.interfaces import GroupId
@@ -21,7 +20,6 @@ from mailraft.wire.fairness.executor import FairExecutor
 log = logging.getLogger(__name__)
 
 _FILE_NAME = re.compile(r"shard-(\d+)\.sqlite")
-_Result = TypeVar("_Result")
 
 
 def list_stored_shards(directory: Path) -> set[GroupId]:
@@ -91,7 +89,7 @@ class ShardFile:
             raise IndexDamagedError("the file was deleted")
         return self._writer
 
-    async def read(self, function: Callable[[IndexReader], _Result]) -> _Result | None:
+    async def read[Result](self, function: Callable[[IndexReader], Result]) -> Result | None:
         """Call a function in a read transaction, or return None if the file is not open."""
         if self._writer is None:
             return None
@@ -114,7 +112,7 @@ class ShardFile:
         self.deletions += 1
         return self._threads.writer.submit(self._delete)
 
-    def _read(self, function: Callable[[IndexReader], _Result]) -> _Result | None:
+    def _read[Result](self, function: Callable[[IndexReader], Result]) -> Result | None:
         if self._writer is None:
             return None
         if self._reader is None:

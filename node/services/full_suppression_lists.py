@@ -48,7 +48,7 @@ class FullSuppressionLists:
         key = keys.document_summary(account_key_prefix(account_id))
         try:
             stored = self._node.replica_for_account(account_id).view.get(key)
-        except (EngineError, errors.MailraftError):  # The node must still report its status.
+        except EngineError, errors.MailraftError:  # The node must still report its status.
             return 0
         summary = DocumentSummaryRecord.FromString(stored or b"")
         sizes = {each.name: each.documents for each in summary.collections}

@@ -227,7 +227,7 @@ async def with_read_indexes(requests: Iterable[Any], call: HandlerCall) -> Handl
             if level.is_default or level.requested in _CURRENT_LEVELS:
                 replica = call.node.replica_for_account(request.account_id)
                 replicas[replica.group, level] = replica
-        except (errors.StaleRouteError, errors.BadFieldError):  # The read itself reports these.
+        except errors.StaleRouteError, errors.BadFieldError:  # The read itself reports these.
             continue
     if not replicas:
         return call

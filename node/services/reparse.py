@@ -130,7 +130,7 @@ class Reparser:
             await blob_source.prefetch(replica, [first])
             raw = await blob_source.read_body(replica, first, call)
             derived, _ = await run_in_thread(resolve_derived, None, raw)
-        except (errors.ColdStorageUnavailableError, errors.UnavailableError, errors.TimedOutError):
+        except errors.ColdStorageUnavailableError, errors.UnavailableError, errors.TimedOutError:
             raise
         except Exception as error:  # noqa: BLE001 - no mail may stop the node, whatever is in it
             log.warning(

@@ -154,7 +154,7 @@ class SessionRelay:
 
     async def WatchSessionQueries(
         self, request: pb.WatchSessionQueriesRequest, call: HandlerCall
-    ) -> AsyncGenerator[pb.WatchSessionQueriesResponse, None]:
+    ) -> AsyncGenerator[pb.WatchSessionQueriesResponse]:
         self._check_available(request, call)
         gateway, wakeup = self._register(request.gateway), asyncio.Event()
         gateway.streams.add(wakeup)

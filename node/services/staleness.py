@@ -40,7 +40,7 @@ async def require_current(replica: Replica, node: NodeBackend) -> None:
     # The replica may have recovered while no stream was asking for evidence.
     try:
         await replica.read(common_pb2.CONSISTENCY_LINEARIZABLE, deadline_s=node.now_s() + PROBE_S)
-    except (errors.NoLeaderError, errors.NotLeaderError, errors.QuorumUnavailableError):
+    except errors.NoLeaderError, errors.NotLeaderError, errors.QuorumUnavailableError:
         raise replica.lagging_error(STALE_REASON) from None
 
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Generator, Iterator, Sequence
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 from mailraft.common.pacing import Pacer, has_waiting_requests
 from mailraft.node.common.interfaces import LiveView, View
@@ -20,8 +20,6 @@ if TYPE_CHECKING:
 # Without the search index, a page of a scan ends instead of pausing. With one slice, even the first
 # page of a small mailbox would often be empty.
 PAGE_SLICES = 10
-
-Result = TypeVar("Result")
 
 
 class PinnableView:
@@ -82,7 +80,7 @@ class ReadScheduler:
                 "the read could not be completed before the call's deadline"
             ) from None
 
-    async def run(
+    async def run[Result](
         self,
         work: Generator[Awaitable[None] | None, None, Result],
         view: PinnableView,

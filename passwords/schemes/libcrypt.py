@@ -20,7 +20,7 @@ def _load() -> ctypes.CDLL | None:
             library.crypt_checksalt.argtypes = (ctypes.c_char_p,)
             library.crypt_rn.argtypes = (*[ctypes.c_char_p] * 3, ctypes.c_int)
             library.crypt_rn.restype = ctypes.c_char_p
-        except (OSError, AttributeError):  # The libcrypt of glibc lacks these functions.
+        except OSError, AttributeError:  # The libcrypt of glibc lacks these functions.
             continue
         return library
     return None

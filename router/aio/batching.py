@@ -17,7 +17,7 @@ from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from google.protobuf.message import Message
 
@@ -30,8 +30,6 @@ from mailraft.router.core.table import Endpoint
 from mailraft.v1 import batch_pb2, common_pb2, delivery_pb2
 from mailraft.wire import errors, limits, tracing
 
-Item = TypeVar("Item")
-Result = TypeVar("Result")
 # Items can share a batch if they have the same key. For small calls, the key encodes the read
 # consistency or write acknowledgement level, because a batch is as slow as its slowest item. For
 # deliveries, the key is the serialized WriteOptions.
@@ -69,7 +67,7 @@ _EXECUTE = METHODS["/mailraft.v1.BatchService/Execute"]
 
 
 @dataclass(slots=True, eq=False)
-class QueuedItem(Generic[Item, Result]):
+class QueuedItem[Item, Result]:
     """An item in a batch queue, together with the future that receives its result."""
 
     item: Item
@@ -91,7 +89,7 @@ class BatchCounts:
 
 
 @dataclass(slots=True)
-class BatchQueue(Generic[Item, Result]):
+class BatchQueue[Item, Result]:
     """A queue that collects items for one node and sends them in batches.
 
     `send` receives the items of a batch and a deadline, and returns the results in the order of the

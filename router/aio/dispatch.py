@@ -18,7 +18,7 @@ import asyncio
 import time
 from collections.abc import AsyncGenerator, Callable, Coroutine, Iterable, Sequence
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from google.protobuf.message import Message
 
@@ -73,10 +73,9 @@ SMALL_REQUEST_MAX_BYTES = 64 * 1024
 # An append may wait for merges of threads, so submissions share no batch with other mutations.
 _SUBMISSION_BATCH_KEY = -1_000
 
-Result = TypeVar("Result")
-SendAttempt = Callable[[AttemptPlan], Coroutine[Any, Any, Result]]
+type SendAttempt[Result] = Callable[[AttemptPlan], Coroutine[Any, Any, Result]]
 # This is the address of a node, its stream, and the first response.
-_StartedStream = tuple[str, AsyncGenerator[Message, None], Message | None]
+_StartedStream = tuple[str, AsyncGenerator[Message], Message | None]
 
 
 def _import_access() -> Any:
@@ -260,7 +259,7 @@ class Dispatcher:
         request: Message,
         deadline_s: float | None = None,
         start_timeout_s: float | None = None,
-    ) -> AsyncGenerator[Message, None]:
+    ) -> AsyncGenerator[Message]:
         """Yield the responses of a server-streaming call.
 
         Another node is tried only before the first response. If the stream breaks later,
@@ -351,7 +350,7 @@ class Dispatcher:
             started = await self.run(call, start_stream)
         return started
 
-    async def run(
+    async def run[Result](
         self, call: RoutedCall, send: SendAttempt[Result], adopted: BatchedAttempt | None = None
     ) -> Result:
         """Execute the steps of `call` until it succeeds or fails, and return its result.
@@ -562,7 +561,7 @@ class Dispatcher:
         except errors.MailraftError as error:
             part.record_failure(error)
 
-    async def _send_hedged(
+    async def _send_hedged[Result](
         self, call: RoutedCall, first: AttemptPlan, send: SendAttempt[Result]
     ) -> Result:
         """Send a read, send it to a second replica if it is slow, and return the first response.
@@ -675,7 +674,7 @@ def fit_results(
     return [replacements.get(index, result) for index, result in enumerate(results)]
 
 
-async def _read_or_fall_back(
+async def _read_or_fall_back[Result](
     send: Callable[[Message, float], Coroutine[Any, Any, Result]], request: Any, end_s: float
 ) -> tuple[Result, bool]:
     """Send a default read, and return its result and whether it had to fall back."""
@@ -692,7 +691,7 @@ async def _read_or_fall_back(
         raise choose_fallback_error(absence, cause) from None
 
 
-async def _run_concurrently(calls: Iterable[Coroutine[Any, Any, Result]]) -> list[Result]:
+async def _run_concurrently[Result](calls: Iterable[Coroutine[Any, Any, Result]]) -> list[Result]:
     pending = list(calls)
     if len(pending) == 1:  # A task would cost three more iterations of the event loop.
         return [await pending[0]]

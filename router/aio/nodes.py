@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
-from typing import TypeVar
 
 from google.protobuf.message import Message
 
@@ -27,7 +26,6 @@ from mailraft.v1 import cluster_pb2
 from mailraft.wire import errors, feature_levels
 from mailraft.wire.metadata import EPOCH_KEY
 
-Result = TypeVar("Result")
 Refresh = Callable[[], Awaitable[cluster_pb2.ClusterMap]]
 _LeaderKey = tuple[int, str]  # This is a shard and the address of its leader.
 
@@ -53,7 +51,7 @@ class AsyncClusterView:
         self.table = self.balancer.table
         self._refresh = refresh or (lambda: run_query(pool, self._policy.make_query()))
         self._refreshing: asyncio.Task[None] | None = None
-        self._policy = MapRefresh(self.balancer, seeds)
+        self._policy: MapRefresh = MapRefresh(self.balancer, seeds)
         self._table_changed = asyncio.Event()
         self.table.on_change = self._notify_table_changed
         # For each leader, _waiting holds the calls that wait for it, with their start times.
@@ -160,7 +158,7 @@ class AsyncClusterView:
             async with asyncio.timeout(REFRESH_TIMEOUT_S):
                 cluster_map = await self._refresh()
             await self.install(cluster_map)
-        except (errors.MailraftError, WrongClusterError, TimeoutError, OSError, ValueError):
+        except errors.MailraftError, WrongClusterError, TimeoutError, OSError, ValueError:
             return  # The next STALE_ROUTE error starts another refresh.
         finally:
             self._refreshing = None
@@ -232,7 +230,7 @@ class AsyncClusterView:
             await self.install(response.map)
 
 
-async def run_query(pool: ConnectionPool, query: ServerQuery[Result]) -> Result:
+async def run_query[Result](pool: ConnectionPool, query: ServerQuery[Result]) -> Result:
     """Send a query to one server after another and return its result, or raise UnavailableError."""
     for address in query.addresses:
         outcome: Message | errors.MailraftError

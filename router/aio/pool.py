@@ -120,7 +120,7 @@ class NodeConnection:
 
     async def stream(
         self, method: ApiMethod, request: Message, timeout_s: float | None, metadata: Metadata
-    ) -> AsyncGenerator[Message, None]:
+    ) -> AsyncGenerator[Message]:
         """Yield the responses of a server-streaming call. It raises the same errors as `unary`."""
         with self._hold_stream_slot():
             await self._connect(timeout_s)

@@ -147,7 +147,7 @@ async def _send_stream(
                     await call.write(chunk)
             if not call.done():
                 await call.done_writing()
-        except (asyncio.InvalidStateError, grpc.aio.AioRpcError):
+        except asyncio.InvalidStateError, grpc.aio.AioRpcError:
             pass  # The call has ended, and awaiting it raises the cause.
         except TimeoutError:
             raise LostError(f"{node.address} stopped accepting upload chunks") from None

@@ -40,7 +40,7 @@ class Watches:
 
     async def watch(
         self, requests: AsyncIterator[change_pb2.WatchRequest]
-    ) -> AsyncGenerator[change_pb2.WatchResponse, None]:
+    ) -> AsyncGenerator[change_pb2.WatchResponse]:
         """Forward a caller's requests to the nodes and yield the events, until `requests` ends.
 
         When the stream to a node ends, each account on it gets a WatchEnd with a retryable reason.

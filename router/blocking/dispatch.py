@@ -11,7 +11,7 @@ import itertools
 import time
 from collections.abc import Callable, Generator, Iterable
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 import grpc
 
@@ -40,8 +40,6 @@ from mailraft.wire import errors, tracing
 
 _DELIVER = METHODS["/mailraft.v1.MessageService/DeliverMessages"]
 _UPLOAD = METHODS["/mailraft.v1.BlobService/UploadBlob"]
-
-Result = TypeVar("Result")
 
 
 class BlockingDispatcher:
@@ -81,7 +79,7 @@ class BlockingDispatcher:
 
     def stream(
         self, method: ApiMethod, request: Any, end_s: float, start_timeout_s: float | None = None
-    ) -> Generator[Any, None, None]:
+    ) -> Generator[Any]:
         """Yield the responses of a server-streaming call, retrying only before the first one.
 
         `start_timeout_s` limits the wait for the first response, over all attempts.
@@ -191,7 +189,7 @@ class BlockingDispatcher:
                 self._observe_shard(each.served, end_s)
             return delivery_pb2.DeliveryResult(recipients=results)
 
-    def run(self, call: RoutedCall, send: Callable[[AttemptPlan], Result]) -> Result:
+    def run[Result](self, call: RoutedCall, send: Callable[[AttemptPlan], Result]) -> Result:
         """Execute the steps of `call` until it succeeds or fails. `send` makes one attempt."""
         while True:
             match call.next_step():

@@ -9,7 +9,7 @@ import time
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import Any, TypeVar
+from typing import Any
 from weakref import WeakValueDictionary
 
 import grpc
@@ -41,8 +41,6 @@ from mailraft.wire.metadata import EPOCH_KEY
 from mailraft.wire.probe import probe_servers
 
 CERTIFICATE_CHECK_INTERVAL_S = 1.0
-
-Result = TypeVar("Result")
 
 
 class BlockingClusterView:
@@ -358,7 +356,7 @@ class BlockingClusterView:
             probe_servers(self._targets, self._credentials)
             raise
 
-    def _run_query(self, query: ServerQuery[Result], end_s: float | None = None) -> Result:
+    def _run_query[Result](self, query: ServerQuery[Result], end_s: float | None = None) -> Result:
         """Query one server after another. No further server is queried after `end_s`."""
         for address in query.addresses:
             try:

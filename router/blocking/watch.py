@@ -41,7 +41,7 @@ class BlockingWatches:
         requests: Sequence[change_pb2.WatchRequest],
         poll_requests: Callable[[], Sequence[change_pb2.WatchRequest]],
         changed: threading.Event,
-    ) -> Generator[change_pb2.WatchResponse, None, None]:
+    ) -> Generator[change_pb2.WatchResponse]:
         """Send `requests` to the nodes and yield the events of the subscribed accounts.
 
         The caller sets `changed` when `poll_requests` has further requests to return. The generator

@@ -52,7 +52,7 @@ class FeedCursor:
             return cls(cluster_digest, filter_digest, {slots: b""})
         try:
             saved = cls._decode(text)
-        except (ValueError, struct.error):
+        except ValueError, struct.error:
             raise _make_cursor_error("is damaged, or is not from WatchFeed") from None
         if saved.cluster_digest != cluster_digest:
             raise feed.make_invalid_cursor_error(

@@ -13,7 +13,6 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
-from typing import Generic, TypeVar
 
 from google.protobuf.message import Message
 
@@ -34,10 +33,8 @@ FETCH_NODES_MAX = 16
 GET_MAP = METHODS["/mailraft.v1.ClusterService/GetClusterMap"]
 _GET_CAPABILITIES = METHODS["/mailraft.v1.ClusterService/GetCapabilities"]
 
-Result = TypeVar("Result")
 
-
-class ServerQuery(Generic[Result]):
+class ServerQuery[Result]:
     """A request that is sent to one server after another until a response is good enough."""
 
     def __init__(self, method: ApiMethod, request: Message, addresses: Sequence[str]) -> None:

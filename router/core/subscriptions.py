@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Generic, TypeVar
 
 from mailraft.v1 import change_pb2
 
@@ -12,10 +11,8 @@ ACCOUNTS_PER_STREAM_MAX = 10_000
 # A watch is closed if its caller leaves this many events unread.
 EVENTS_WAITING_MAX = 4_096
 
-Watch = TypeVar("Watch")
 
-
-class Subscriptions(Generic[Watch]):
+class Subscriptions[Watch]:
     """The subscriptions of one Watch stream, each mapped to the caller's watch that owns it.
 
     A server keeps one subscription per account and stream, so two watches of the same account need

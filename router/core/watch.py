@@ -10,19 +10,18 @@ import abc
 import time
 from collections import deque
 from collections.abc import Callable
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from mailraft.router.core.balancer import Balancer
 from mailraft.router.core.subscriptions import EVENTS_WAITING_MAX, Subscriptions
 from mailraft.v1 import change_pb2, error_pb2
 from mailraft.wire import errors, heartbeats
 
-Stream = TypeVar("Stream", bound="WatchStream")
 # With these reasons, a node ends a subscription that another replica can continue.
 STALE_REASONS = (error_pb2.ERROR_REASON_STALE_ROUTE, error_pb2.ERROR_REASON_REPLICA_LAGGING)
 
 
-class CallerWatch(Generic[Stream]):
+class CallerWatch[Stream: "WatchStream"]:
     """One caller's watch: the accounts that it subscribes to, and its unread events.
 
     `wake` is called whenever `events` or `error` changes. `on_stale_route` is called when a node
@@ -127,7 +126,7 @@ class WatchStream(abc.ABC):
                 self.cancel()
 
 
-class WatchStreamPool(Generic[Stream]):
+class WatchStreamPool[Stream: "WatchStream"]:
     """The open Watch streams of one client or router. `open_stream` opens one to an address."""
 
     def __init__(self, open_stream: Callable[[str], Stream]) -> None:

@@ -42,7 +42,7 @@ _TEMPORARY_ERRORS = (
 
 async def watch_feed(
     dispatcher: Dispatcher, request: pb.WatchFeedRequest
-) -> AsyncGenerator[pb.WatchFeedResponse, None]:
+) -> AsyncGenerator[pb.WatchFeedResponse]:
     """Yield the responses of WatchFeed for the current caller."""
     event_filter = feed.EventFilter(request.filter, access.get_scope())
     await dispatcher.nodes.require_feature_level(event_filter.required_level)

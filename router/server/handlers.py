@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import AsyncIterator, Callable
-from typing import Any, TypeVar
+from typing import Any
 
 import grpc
 from google.protobuf.message import Message
@@ -22,7 +22,6 @@ from mailraft.wire.deadlines import MARGIN_S, compute_time_budget
 from mailraft.wire.server import access
 from mailraft.wire.server.incoming import RequestStream, drain
 
-Response = TypeVar("Response")
 Context = Any  # This stands for grpc.aio.ServicerContext, which is generic only in its stubs.
 
 
@@ -185,7 +184,7 @@ def _make_watch_handler(dispatcher: Dispatcher, stopping: asyncio.Event) -> Call
     return call
 
 
-async def _forward_until_stopped(
+async def _forward_until_stopped[Response](
     stopping: asyncio.Event, responses: AsyncIterator[Response]
 ) -> AsyncIterator[Response]:
     """Yield the responses of a stream, and raise ShuttingDownError when the router stops."""

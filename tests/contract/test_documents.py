@@ -5,7 +5,7 @@ from __future__ import annotations
 import itertools
 from collections.abc import AsyncIterator, Iterator, Sequence
 from contextlib import aclosing
-from typing import Any, TypeVar
+from typing import Any
 
 import pytest
 
@@ -26,8 +26,6 @@ from mailraft.node.services.reading import documents as document_reads
 from mailraft.v1 import document_pb2
 from mailraft.wire import limits
 from one_node import SHARD, OneNode
-
-T = TypeVar("T")
 
 MAIL = b"Subject: Lunch\r\n\r\nAt noon?\r\n"
 MIB = 1024 * 1024
@@ -62,7 +60,7 @@ class DocumentUser:
     def get_account(self) -> Any:
         return self.node.wait(self.client.get_account(self.id))
 
-    def collect(self, items: AsyncIterator[T]) -> list[T]:
+    def collect[T](self, items: AsyncIterator[T]) -> list[T]:
         async def collect() -> list[T]:
             return [item async for item in items]
 

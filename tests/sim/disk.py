@@ -308,7 +308,7 @@ class MemoryBackend:
     def usage(self) -> DiskUsage:
         return DiskUsage(CAPACITY_BYTES, CAPACITY_BYTES - self.approximate_bytes())
 
-    def evict_cached_blocks(self) -> Generator[None, None, None]:
+    def evict_cached_blocks(self) -> Generator[None]:
         """Take no steps, because there is no block cache."""
         yield from ()
 

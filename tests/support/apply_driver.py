@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Callable, Iterable, Sequence
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 import driver_outcomes as seen
 import mailbox_driver as d
@@ -32,8 +32,6 @@ from mailraft.node.mailstore.machine import MailStateMachine
 from mailraft.node.mailstore.maintenance import task_queue
 from mailraft.node.mailstore.queries import queries
 from mailraft.wire import bodies
-
-T = TypeVar("T")
 
 _ORDERS = {
     "uid": queries.ListingOrder.UID_ASCENDING,
@@ -224,7 +222,7 @@ def find_mailbox(
     return found
 
 
-def _read_or_rejection(read: Callable[[], T]) -> T | d.RejectedCall:
+def _read_or_rejection[T](read: Callable[[], T]) -> T | d.RejectedCall:
     try:
         return read()
     except MailstoreError as refused:

@@ -16,7 +16,7 @@ import time
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Coroutine, Iterator, Sequence
 from contextlib import suppress
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 import grpc_outcomes as seen
 import mailbox_driver as d
@@ -36,7 +36,6 @@ from mailraft.client.results import build_receipt
 from mailraft.v1 import account_pb2, blob_pb2, mailbox_pb2
 from mailraft.wire import errors
 
-T = TypeVar("T")
 _CALLS_WITH_SELECTOR = (d.ModifyKeywords, d.UpdateMemberships, d.Move, d.Copy, d.Expunge)
 
 _ORDERS = {
@@ -59,7 +58,7 @@ class DriverServer(Protocol):
     @property
     def client(self) -> AsyncClient: ...
 
-    def wait(self, call: Coroutine[Any, Any, T]) -> T:
+    def wait[T](self, call: Coroutine[Any, Any, T]) -> T:
         """Run the event loop, including the server's tasks, until `call` completes."""
 
     def now_ms(self) -> int:
@@ -330,7 +329,7 @@ class GrpcDriver:
         time_ms = int.from_bytes(requested_id[:6]) + self._clock_offset_ms
         return time_ms.to_bytes(6) + requested_id[6:]
 
-    def _read_or_rejection(self, read: Callable[[], Awaitable[T]]) -> T | d.RejectedCall:
+    def _read_or_rejection[T](self, read: Callable[[], Awaitable[T]]) -> T | d.RejectedCall:
         async def attempt_read() -> T | d.RejectedCall:
             try:
                 return await read()
@@ -346,7 +345,7 @@ class OnDemandLoop:
     def __init__(self) -> None:
         self._runner = asyncio.Runner()
 
-    def wait(self, call: Coroutine[Any, Any, T]) -> T:
+    def wait[T](self, call: Coroutine[Any, Any, T]) -> T:
         """Run a coroutine to completion and return its result."""
         return self._runner.run(call)
 

@@ -341,7 +341,7 @@ async def _call_for_status(
         return await call.code(), await call.details()
     except grpc.aio.AioRpcError as error:
         return error.code(), error.details() or ""
-    except (asyncio.InvalidStateError, grpc.aio.UsageError):
+    except asyncio.InvalidStateError, grpc.aio.UsageError:
         return grpc.StatusCode.CANCELLED, "the call ended while the request was being sent"
     finally:
         with suppress(asyncio.InvalidStateError):

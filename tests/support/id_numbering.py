@@ -4,14 +4,12 @@ from __future__ import annotations
 
 import re
 from dataclasses import dataclass
-from typing import TypeVar
 
 from google.protobuf.message import Message
 
 from mailraft.v1.account_pb2 import IdCounters
 from mailraft.wire import tokens
 
-_Message = TypeVar("_Message", bound=Message)
 _ID = re.compile(r"[MTF][0-9a-v]+")
 _ID_FIELDS = ("id", "ids", "created", "updated", "destroyed")
 _FIRST_MAILBOX = 2  # The INBOX has the same number everywhere.
@@ -41,15 +39,15 @@ class IdNumbering:
         """Return the node's form of one of the model's IDs."""
         return self._shift_id(object_id, 1)
 
-    def translate_request(self, request: _Message) -> _Message:
+    def translate_request[M: Message](self, request: M) -> M:
         """Give a request the node's IDs, and return it."""
         return self._shift_ids(request, 1)
 
-    def translate_response(self, response: _Message) -> _Message:
+    def translate_response[M: Message](self, response: M) -> M:
         """Return a copy of a response with the model's IDs."""
         return self._shift_ids(type(response).FromString(response.SerializeToString()), -1)
 
-    def _shift_ids(self, message: _Message, sign: int) -> _Message:
+    def _shift_ids[M: Message](self, message: M, sign: int) -> M:
         for field, value in message.ListFields():
             if field.message_type is not None:
                 if not field.message_type.GetOptions().map_entry:

@@ -7,15 +7,13 @@ import random
 import time
 from collections.abc import Coroutine, Iterable
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import account_snapshot
 from grpc_driver import OnDemandLoop
 from mailraft.client import AsyncClient
 from mailraft.cluster.local.cluster import LocalCluster, LocalOptions
 from plain_stubs import ClusterStubs
-
-T = TypeVar("T")
 
 DEADLINE_S = 60.0  # the deadline of a call, including all retries
 UP_S = (0.2, 1.0)  # the range of delays between one recovery and the next kill
@@ -40,7 +38,7 @@ class KilledCluster:
     def client(self) -> AsyncClient:
         return self._client
 
-    def wait(self, call: Coroutine[Any, Any, T]) -> T:
+    def wait[T](self, call: Coroutine[Any, Any, T]) -> T:
         return self._loop.wait(call)
 
     def now_ms(self) -> int:

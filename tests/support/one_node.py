@@ -9,7 +9,7 @@ from __future__ import annotations
 import tempfile
 from collections.abc import Coroutine
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from document_audit import audit_documents
 from grpc_driver import GrpcDriver, OnDemandLoop
@@ -20,8 +20,6 @@ from mailraft.node.engine import keys
 from mailraft.node.mailstore.maintenance import task_queue
 from mailraft.node.runtime.housekeeper import Housekeeper
 from site_builder import InProcessSite, ManualClockNode
-
-T = TypeVar("T")
 
 SHARD = 1
 DEADLINE_S = 20.0
@@ -56,7 +54,7 @@ class OneNode:
         self._node.clock_ms = self._latest_ms
         return kind(self)
 
-    def wait(self, call: Coroutine[Any, Any, T]) -> T:
+    def wait[T](self, call: Coroutine[Any, Any, T]) -> T:
         return self._loop.wait(call)
 
     def now_ms(self) -> int:

@@ -59,7 +59,7 @@ async def greet(address: str, tls: ssl.SSLContext | None, first: bytes) -> str:
         async with connect(address, tls) as (reader, writer):
             writer.write(first)
             return (await read_reply(reader)).rejection or "accepted"
-    except (OSError, asyncio.IncompleteReadError):
+    except OSError, asyncio.IncompleteReadError:
         return "disconnected"
 
 

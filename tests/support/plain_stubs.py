@@ -10,7 +10,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from types import TracebackType
-from typing import Any, Literal, Self, TypeVar
+from typing import Any, Literal, Self
 
 import grpc
 from google.protobuf import any_pb2
@@ -35,9 +35,6 @@ ATTEMPTS_MAX = 40
 RETRY_PAUSE_S = 0.25
 _NOT_LEADER_REASONS = ("NOT_LEADER", "NO_LEADER")
 
-Reply = TypeVar("Reply")
-Detail = TypeVar("Detail", bound=Message)
-
 
 class ProcessStubs:
     """The gRPC service stubs for one process of the cluster."""
@@ -61,7 +58,7 @@ class RpcRejection:
     message: str
     details: Sequence[any_pb2.Any]
 
-    def detail(self, kind: type[Detail]) -> Detail:
+    def detail[Detail: Message](self, kind: type[Detail]) -> Detail:
         """Return the only error detail of the given type."""
         (found,) = [each for each in self.details if each.TypeName() == kind.DESCRIPTOR.full_name]
         return kind.FromString(found.value)
@@ -121,7 +118,7 @@ class ClusterStubs:
         all_stubs = (self.router, *self.nodes.values())
         await asyncio.gather(*(stubs.channel.close(None) for stubs in all_stubs))
 
-    async def send(
+    async def send[Reply](
         self, via: Via, shard: int, call: Callable[[ProcessStubs], Awaitable[Reply]]
     ) -> Reply:
         """Send a call to the router or to the shard's leader, and return the response.

@@ -71,7 +71,7 @@ class RenamedSite:
             assert recipients, f"the mail for {address} bounces"
             for each in recipients.values():
                 await self.client.deliver(raw, [each.account.account_id])
-        except (errors.UnavailableError, errors.OverloadedError):
+        except errors.UnavailableError, errors.OverloadedError:
             return False
         return True
 

@@ -7,13 +7,10 @@ import inspect
 import time
 from collections.abc import Awaitable, Callable
 from contextlib import AbstractContextManager
-from typing import TypeVar
 from unittest import mock
 
 DEADLINE_S = 20.0  # This only prevents a hang.
 POLL_S = 0.02
-
-T = TypeVar("T")
 
 
 async def evaluate(condition: Callable[[], object]) -> object:
@@ -39,7 +36,7 @@ def block_until(condition: Callable[[], object], within_s: float, *, poll_s: flo
         time.sleep(poll_s)
 
 
-async def wait_for_field(
+async def wait_for_field[T](
     read: Callable[[], Awaitable[T]], field: str, within_s: float = DEADLINE_S
 ) -> T:
     """Repeat a read until a field of its response is set, and return that response."""

@@ -48,7 +48,7 @@ class Outcome:
 
 
 # A plan chooses each task after it has received the outcome of the previous one.
-Plan = Generator[Task, Outcome, None]
+Plan = Generator[Task, Outcome]
 Items = dict[str, list[pytest.Item]]
 
 
@@ -75,7 +75,7 @@ class Fork:
         if os.waitid(os.P_PID, self._pid, os.WEXITED | os.WNOHANG | os.WNOWAIT):
             try:
                 return Outcome(json.loads(self._result.read_bytes()), "", duration_s)
-            except (FileNotFoundError, ValueError):
+            except FileNotFoundError, ValueError:
                 return Outcome(None, "crashed", duration_s)
         if duration_s > self._timeout_s:
             return Outcome(None, "timed out", duration_s)

@@ -6,7 +6,7 @@ import re
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass
 from http import HTTPStatus
-from typing import Any, Final, Generic, TypeAlias, TypeVar, get_args, get_type_hints
+from typing import Any, Final, get_args, get_type_hints
 from urllib.parse import quote
 
 from mailraft.accounts.administration.context import AdminContext
@@ -17,7 +17,6 @@ from mailraft.web.records.store import WebRecordStore
 
 BASE_PATH: Final = "/api/v1"
 PATH_PARAMETER: Final = re.compile(r"\{(\w+)\}")
-_Body = TypeVar("_Body", bound=ResourceModel | None)
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,10 +44,10 @@ class ApiCall:
 
 
 @dataclass(frozen=True, slots=True)
-class ApiResult(Generic[_Body]):
+class ApiResult[Body: ResourceModel | None]:
     """A successful response. It has a `location` if it has created a resource."""
 
-    body: _Body
+    body: Body
     etag: str = ""
     location: str = ""
 
@@ -60,8 +59,7 @@ class ApiResult(Generic[_Body]):
         return HTTPStatus.CREATED if self.location else HTTPStatus.OK
 
 
-ApiHandler: TypeAlias = Callable[..., Awaitable[ApiResult[Any]]]
-_Handler = TypeVar("_Handler", bound=ApiHandler)
+type ApiHandler = Callable[..., Awaitable[ApiResult[Any]]]
 
 
 @dataclass(frozen=True, slots=True)
@@ -98,7 +96,7 @@ class OperationGroup(list[ApiOperation]):
         super().__init__()
         self._tag = tag
 
-    def add(
+    def add[Handler: ApiHandler](
         self,
         method: str,
         path: str,
@@ -106,10 +104,10 @@ class OperationGroup(list[ApiOperation]):
         has_etag: bool = False,
         may_create: bool = False,
         is_preview: bool = False,
-    ) -> Callable[[_Handler], _Handler]:
+    ) -> Callable[[Handler], Handler]:
         """Declare a handler. The annotations of `query`, `body` and its result name the models."""
 
-        def register(handler: _Handler) -> _Handler:
+        def register(handler: Handler) -> Handler:
             hints = get_type_hints(handler)
             (result,) = get_args(hints["return"])
             may_be_empty = type(None) in get_args(result)

@@ -5,14 +5,11 @@ from __future__ import annotations
 import base64
 from collections.abc import Callable, Iterable
 from contextlib import suppress
-from typing import TypeVar
 
 from mailraft.accounts.administration.errors import InvalidValueError
 from mailraft.accounts.search import parse_usage_position
 from mailraft.web.api.requests import PageQuery
 from mailraft.wire import errors, limits
-
-_Item = TypeVar("_Item")
 
 
 def encode_cursor(key: str) -> str | None:
@@ -35,9 +32,9 @@ def decode_cursor(cursor: str, *, has_value: bool = False) -> str:
     raise InvalidValueError("the cursor must be the next_cursor of a page", "cursor")
 
 
-def select_page(
-    items: Iterable[_Item], query: PageQuery, key: Callable[[_Item], str]
-) -> tuple[list[_Item], str | None]:
+def select_page[Item](
+    items: Iterable[Item], query: PageQuery, key: Callable[[Item], str]
+) -> tuple[list[Item], str | None]:
     """Return one page of a collection that belongs to one account, and the next cursor."""
     after = decode_cursor(query.cursor)
     remaining = sorted((each for each in items if key(each) > after), key=key)

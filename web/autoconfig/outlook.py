@@ -56,7 +56,7 @@ def _parse_request(body: bytes) -> dict[str, str]:
     parser.CharacterDataHandler = builder.data
     try:
         parser.Parse(body, True)
-    except (expat.ExpatError, LookupError, ValueError):  # The last two concern the encoding.
+    except expat.ExpatError, LookupError, ValueError:  # The last two concern the encoding.
         raise ValueError("The request must be well-formed XML without a DTD.") from None
     elements = builder.close().iter()
     return {each.tag.rpartition(":")[2].lower(): (each.text or "").strip() for each in elements}

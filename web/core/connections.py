@@ -67,7 +67,7 @@ class HttpListener:
     def _accept(self) -> None:
         try:
             accepted, address = self._socket.accept()
-        except (BlockingIOError, ConnectionError):
+        except BlockingIOError, ConnectionError:
             return
         except OSError as error:  # The process has run out of file descriptors or memory.
             log.warning("cannot accept a connection: %s", error.strerror)

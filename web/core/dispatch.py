@@ -200,7 +200,7 @@ async def _read_body(context: WebContext) -> None:
             context.body = await request.read()
     except TimeoutError:
         raise WebError(408, "The body of the request did not arrive in time.") from None
-    except (OSError, HttpProcessingError, web.RequestPayloadError):
+    except OSError, HttpProcessingError, web.RequestPayloadError:
         raise WebError(400, "The body of the request is incomplete or malformed.") from None
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterator
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from aiohttp import web
 
@@ -13,7 +13,6 @@ from mailraft.web.core.context import WebContext
 __all__ = ["RouteAccess", "WebHandler", "WebRoute", "WebRoutes"]
 
 WebHandler = Callable[[WebContext], Awaitable[web.Response]]
-_H = TypeVar("_H", bound=WebHandler)
 
 
 class WebRoute(NamedTuple):
@@ -44,7 +43,7 @@ class WebRoutes:
     def __iter__(self) -> Iterator[WebRoute]:
         return iter(self._routes)
 
-    def add(
+    def add[H: WebHandler](
         self,
         method: str,
         path: str,
@@ -52,22 +51,22 @@ class WebRoutes:
         *,
         read_only: bool | None = None,
         takes_files: bool = False,
-    ) -> Callable[[_H], _H]:
+    ) -> Callable[[H], H]:
         """Return a decorator that adds a handler. By default, only GET is read-only."""
 
-        def register(handler: _H) -> _H:
+        def register(handler: H) -> H:
             is_read_only = method == "GET" if read_only is None else read_only
             self._routes.append(WebRoute(method, path, access, handler, is_read_only, takes_files))
             return handler
 
         return register
 
-    def get(self, path: str, access: RouteAccess) -> Callable[[_H], _H]:
+    def get[H: WebHandler](self, path: str, access: RouteAccess) -> Callable[[H], H]:
         """Return a decorator that adds a handler for GET and HEAD."""
         return self.add("GET", path, access)
 
-    def post(
+    def post[H: WebHandler](
         self, path: str, access: RouteAccess, *, read_only: bool = False, takes_files: bool = False
-    ) -> Callable[[_H], _H]:
+    ) -> Callable[[H], H]:
         """Return a decorator that adds a handler for POST."""
         return self.add("POST", path, access, read_only=read_only, takes_files=takes_files)

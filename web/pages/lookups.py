@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Awaitable
-from typing import Final, TypeVar
+from typing import Final
 
 from mailraft.accounts.administration.context import AdminContext
 from mailraft.client import errors
@@ -14,7 +14,6 @@ from mailraft.web.core.context import WebContext
 log = logging.getLogger(__name__)
 
 OPTIONAL_PART_TIMEOUT_S: Final = 10.0
-_Part = TypeVar("_Part")
 
 
 def pin_account(context: WebContext, account_id: str) -> AdminContext:
@@ -24,7 +23,7 @@ def pin_account(context: WebContext, account_id: str) -> AdminContext:
     return context.administration
 
 
-async def read_optional(part: Awaitable[_Part]) -> _Part | None:
+async def read_optional[Part](part: Awaitable[Part]) -> Part | None:
     """Return a part of a page, or None if it cannot be read, which the page must then say.
 
     The outage of another account's shard must not prevent an admin from disabling this account.

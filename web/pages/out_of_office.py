@@ -103,5 +103,5 @@ async def _list_teams(admin: AdminContext) -> list[str] | None:
     """Return the user's teams, or None during an outage, which must not block the user's form."""
     try:
         return await out_of_office.list_delegating_accounts(admin)
-    except (errors.UnavailableError, errors.TimedOutError):
+    except errors.UnavailableError, errors.TimedOutError:
         return None

@@ -41,7 +41,7 @@ class WebKey:
         try:
             data = base64.urlsafe_b64decode(f"{text}==")
             return dict(json.loads(cipher.decrypt(data[:_NONCE_BYTES], data[_NONCE_BYTES:], None)))
-        except (InvalidTag, ValueError):
+        except InvalidTag, ValueError:
             return None
 
 

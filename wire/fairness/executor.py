@@ -11,7 +11,7 @@ from collections.abc import Callable, Hashable
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
 from functools import partial
-from typing import Any, Final, ParamSpec, TypeVar
+from typing import Any, Final
 
 from mailraft.common.switch_interval import switch_interval
 from mailraft.wire.fairness.account_shares import current_account
@@ -21,8 +21,6 @@ DEFAULT_THREADS: Final = min(32, (os.cpu_count() or 1) + 4)  # This is asyncio's
 # machine would starve it, even while the event loop is waiting for its GIL.
 NICE_INCREMENT: Final = 5
 
-_Arguments = ParamSpec("_Arguments")
-_Result = TypeVar("_Result")
 _Call = Callable[[], Any]
 
 
@@ -44,15 +42,15 @@ class FairExecutor(ThreadPoolExecutor):
         self._running = Counter[Hashable]()
         self._queued_workers = 0  # The calls of `_work` that no thread has begun yet.
 
-    def submit(
+    def submit[**Arguments, Result](
         self,
-        function: Callable[_Arguments, _Result],
+        function: Callable[Arguments, Result],
         /,
-        *args: _Arguments.args,
-        **kwargs: _Arguments.kwargs,
-    ) -> Future[_Result]:
+        *args: Arguments.args,
+        **kwargs: Arguments.kwargs,
+    ) -> Future[Result]:
         owner = current_account.get() or object()
-        result: Future[_Result] = Future()
+        result: Future[Result] = Future()
         result.add_done_callback(partial(self._withdraw_if_cancelled, owner))
         with self._lock:
             waiting = self._turns.setdefault(owner, OrderedDict())

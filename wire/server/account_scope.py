@@ -16,7 +16,7 @@ import re
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 from urllib.parse import quote, unquote_to_bytes
 
 from mailraft.v1 import batch_pb2, delivery_pb2, login_pb2, rights_pb2
@@ -55,8 +55,6 @@ BATCH_ITEM_PATHS = {
     if method.descriptor.input_type is field.message_type
 }
 _LOOKUP_PERMISSIONS = permissions.TABLE[BATCH_ITEM_PATHS["look_up_name"]]
-
-Item = TypeVar("Item")
 
 
 @dataclass(frozen=True, slots=True)
@@ -396,5 +394,5 @@ def _find_item_denial(
     return None
 
 
-def _select_allowed(items: Iterable[Item], allowed: Sequence[bool]) -> list[Item]:
+def _select_allowed[Item](items: Iterable[Item], allowed: Sequence[bool]) -> list[Item]:
     return [item for item, is_allowed in zip(items, allowed, strict=True) if is_allowed]

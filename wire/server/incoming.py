@@ -101,7 +101,7 @@ class RequestStream:
             self.open_call.release_seat()
         try:
             raw = await self._read_next()
-        except (asyncio.CancelledError, errors.OverloadedError):
+        except asyncio.CancelledError, errors.OverloadedError:
             # The cancelled read is still pending in gRPC, so no other may start.
             self._ended = True
             raise

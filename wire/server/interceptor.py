@@ -415,7 +415,7 @@ class _InterceptedMethod:
             return raw
         try:
             return self._deserialize(raw)
-        except (DecodeError, ValueError):
+        except DecodeError, ValueError:
             raise errors.BadFieldError(f"cannot parse the request for {self._path}") from None
 
     def _filter_request(

@@ -73,7 +73,7 @@ def check_mostly_content(raw: bytes, path: tuple[int, ...]) -> None:
                 return
             if count == FIELDS_MAX:
                 break
-    except (LookupError, ValueError):
+    except LookupError, ValueError:
         raise errors.BadFieldError("cannot parse the request") from None
     raise errors.LimitReachedError(
         f"apart from content.raw, a request may have {limits.RPC_MAX_BYTES} bytes; send large "
@@ -103,7 +103,7 @@ def check_field_count(raw: bytes, kind: Descriptor) -> None:
                         f"{FIELDS_MAX} fields",
                         metadata={"limit": "message_bytes", "max": str(REQUEST_MAX_BYTES)},
                     )
-    except (LookupError, ValueError):
+    except LookupError, ValueError:
         raise errors.BadFieldError("cannot parse the request") from None
 
 

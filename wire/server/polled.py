@@ -406,7 +406,7 @@ class PolledServer(grpc.aio.Server):
     async def _serve(self, call: _PolledCall) -> None:
         try:
             await self._run_handler(call)
-        except (grpc.aio.AbortError, _CallEndedError):
+        except grpc.aio.AbortError, _CallEndedError:
             pass
         except Exception as error:  # noqa: BLE001 - to_error logs unexpected exceptions
             failure = to_error(error, call.details.method)

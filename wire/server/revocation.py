@@ -47,7 +47,7 @@ def identify(certificate: x509.Certificate) -> CertificateId:
     try:
         extension = certificate.extensions.get_extension_for_class(x509.AuthorityKeyIdentifier)
         key_id = extension.value.key_identifier or b""
-    except (x509.ExtensionNotFound, x509.DuplicateExtension, ValueError):
+    except x509.ExtensionNotFound, x509.DuplicateExtension, ValueError:
         key_id = b""
     return CertificateId(
         name=str(names[0].value) if names else "",

@@ -38,7 +38,7 @@ def ends_with_outage(store: BackupStore, cluster_id: str) -> bool:
         marked = read_head_file(store, _format_name(cluster_id))
         # An earlier release continues the archive without deleting the mark.
         return marked == read_head(store, cluster_id)
-    except (DamagedBackupError, NotStoredError):
+    except DamagedBackupError, NotStoredError:
         return False
 
 

@@ -59,7 +59,7 @@ def _format_prefix(chunk_name: str) -> str:
 def _read(store: BackupStore, name: str) -> ChunkReplacement | None:
     try:
         fields = json.loads(unseal(BackupFileKind.REPLACEMENT, name, store.get(name)))
-    except (DamagedBackupError, NotStoredError):
+    except DamagedBackupError, NotStoredError:
         return None
     new = BackupChunk(**fields["new"])
     return ChunkReplacement(fields["old"], new, fields["time_ms"], tuple(fields["backup_tags"]))

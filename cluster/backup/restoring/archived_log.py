@@ -228,7 +228,7 @@ class LogAfterBackup:
     def _ends_within_backup(self, name: str) -> bool:
         try:
             shards = read_segment(self._store, name).shards
-        except (DamagedBackupError, NotStoredError):
+        except DamagedBackupError, NotStoredError:
             return False
         return all(
             shard.configuration_version

@@ -190,7 +190,7 @@ class BackupInstallation:
             try:
                 await self._client.begin(first, if_epoch=progress.map.epoch)
             # The nodes of a new cluster may still be registering, or moving their empty replicas.
-            except (errors.EpochMismatchError, errors.JobConflictError):
+            except errors.EpochMismatchError, errors.JobConflictError:
                 if not remaining:
                     raise
                 await asyncio.sleep(_BEGIN_PAUSE_S)

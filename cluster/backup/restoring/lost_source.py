@@ -254,7 +254,7 @@ class LostMailSource(BackupSnapshotSource):
             return None
         try:
             return await fetch_live_body(self._client, self._name, tokens.format_message_id(number))
-        except (errors.DataLossError, errors.ColdStorageUnavailableError):
+        except errors.DataLossError, errors.ColdStorageUnavailableError:
             return None
 
 

@@ -144,7 +144,7 @@ class PartialBase:
             numbers = self._numbers
             try:
                 position = bisect_right(numbers, key, key=self._load_chunk)
-            except (DamagedBackupError, NotStoredError):
+            except DamagedBackupError, NotStoredError:
                 if numbers is self._numbers:
                     raise
             else:

@@ -185,7 +185,7 @@ class RestoredShard(ShardState):
                 return True
             try:
                 effects = self._last_effects = self._compute_effects(entry)
-            except (ClusterError, DiskError, OSError):
+            except ClusterError, DiskError, OSError:
                 raise  # Rows could not be loaded, which says nothing about the entry.
             except Exception as error:
                 raise DamagedBackupError(

@@ -130,7 +130,7 @@ def _encode_frames(
     shard: RestoredShard,
     applied: AppliedPosition,
     on_progress: Callable[[int], None],
-) -> Generator[bytes, None, None]:
+) -> Generator[bytes]:
     """Yield the serialized packs of a snapshot, and then its end."""
     families = (
         (STATE_FAMILY, _iter_state_rows(shard, applied)),

@@ -125,7 +125,7 @@ class EncryptedStore:
         """Return False if the marker is missing or damaged. Raises BackupKeyError."""
         try:
             self.get(ENCRYPTION_MARKER)
-        except (DamagedBackupError, NotStoredError):
+        except DamagedBackupError, NotStoredError:
             return False
         return True
 

@@ -168,5 +168,5 @@ def _parse(data: bytes) -> tuple[str, str, int]:
     try:
         fields = json.loads(data)
         return str(fields["token"]), str(fields["holder"]), int(fields["expires_ms"])
-    except (ValueError, KeyError, TypeError):
+    except ValueError, KeyError, TypeError:
         return "", "", 0

@@ -125,7 +125,7 @@ async def has_doubtful_packs(session: CommandSession, groups: Sequence[int]) -> 
             for group in groups:
                 if (await client.check(group)).lost:
                     return True
-    except (errors.MailraftError, TimeoutError):
+    except errors.MailraftError, TimeoutError:
         return True
     return False
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from functools import partial
-from typing import Annotated, TypeVar
+from typing import Annotated
 
 import typer
 
@@ -36,8 +36,6 @@ MatchOption = Annotated[
         help="Run the command for the accounts whose names match this pattern; * is a wildcard.",
     ),
 ]
-
-T = TypeVar("T")
 
 
 class NoMatchingAccountError(ClusterError):
@@ -97,7 +95,7 @@ class BulkRun:
         self._unavailable_accounts = 0
         self.failures: dict[str, str] = {}
 
-    async def run(
+    async def run[T](
         self,
         label: str,
         accounts: Sequence[str],

@@ -112,7 +112,7 @@ async def _check_stored(domain: str) -> list[str]:
     try:
         async with asyncio.timeout(_CLUSTER_TIMEOUT_S):
             record = await DomainStore(session.client).get(domain)
-    except (ClusterError, MailraftError, TimeoutError):
+    except ClusterError, MailraftError, TimeoutError:
         return [f"the cluster does not respond; it accepts this domain only after `{command}`"]
     finally:
         await session.close()

@@ -32,7 +32,7 @@ async def load_domain_table(
     overrides = AddressOverrides(domains or (), find_recipient_delimiter(), across_domains or None)
     try:
         return await read_domain_table(session.client, overrides)
-    except (errors.PermissionDeniedError, errors.UnauthenticatedError):
+    except errors.PermissionDeniedError, errors.UnauthenticatedError:
         # The command's own calls report the problem if it also affects them.
         if required:
             raise

@@ -158,7 +158,7 @@ async def import_account(
                     raise
                 # The account is known to have no old mailbox, so none of its mail is missing.
                 importer.report.notes.append(error.message)
-            except (errors.MailraftError, ClusterError, asyncio.CancelledError):
+            except errors.MailraftError, ClusterError, asyncio.CancelledError:
                 report = importer.report
                 if report.found or report.scripts or report.skipped or mode.is_move:
                     on_interruption(importer.report)

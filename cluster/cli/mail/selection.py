@@ -63,7 +63,7 @@ class MessageSelection:
 
     async def iter_messages(
         self, view: MessageView = MessageView.BASIC
-    ) -> AsyncGenerator[message_pb2.Message, None]:
+    ) -> AsyncGenerator[message_pb2.Message]:
         """Yield the matching messages: newest first for a search, otherwise in the order requested.
 
         Raises MessageNotFoundError if any requested ID does not exist, or if none of the requested
@@ -108,9 +108,7 @@ class MessageSelection:
                 break
         return messages, snippets
 
-    async def _fetch_by_id_or_uid(
-        self, view: MessageView
-    ) -> AsyncGenerator[message_pb2.Message, None]:
+    async def _fetch_by_id_or_uid(self, view: MessageView) -> AsyncGenerator[message_pb2.Message]:
         ids = list(dict.fromkeys(self._query.ids))
         batches: list[Messages] = [
             ids[start : start + PAGE_SIZE_MAX] for start in range(0, len(ids), PAGE_SIZE_MAX)

@@ -143,7 +143,7 @@ def _parse_future_time(text: str, option: str) -> datetime:
             raise typer.BadParameter(f"{text!r} is in the past", param_hint=option) from None
     try:
         return datetime.fromtimestamp(time_s, UTC)
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         raise typer.BadParameter(f"{text!r} is too far ahead", param_hint=option) from None
 
 

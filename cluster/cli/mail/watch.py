@@ -69,7 +69,7 @@ async def watch(
 
 async def _watch_changes(
     client: AsyncClient, accounts: list[str]
-) -> AsyncGenerator[tuple[str, str, message_pb2.Message, list[str]], None]:
+) -> AsyncGenerator[tuple[str, str, message_pb2.Message, list[str]]]:
     """Yield the account, kind of change, message and mailbox paths for each message change.
 
     For a destroyed message, only the ID is set.

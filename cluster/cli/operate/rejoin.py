@@ -31,7 +31,7 @@ def rejoin(
             (directory / "db" / "CURRENT").stat()
             if not dry_run:
                 rejoin_signal.create(directory)
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             raise FileError(
                 f"{directory} does not contain the store of a node",
                 "specify the node's data_dir; an empty directory needs no preparation",

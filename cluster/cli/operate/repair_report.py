@@ -98,7 +98,7 @@ def format_reference(reference: pb.LostReference) -> str:
 def _format_received(time_ms: int) -> str:
     try:
         return format_time(time_ms - time_ms % 1000)
-    except (OverflowError, ValueError):  # A client chooses the date of a message that it appends.
+    except OverflowError, ValueError:  # A client chooses the date of a message that it appends.
         return "at an invalid time"
 
 

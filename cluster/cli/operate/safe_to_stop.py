@@ -71,7 +71,7 @@ async def _check_until(
     while True:
         try:
             node, response = await _check_once(session, name)
-        except (errors.UnavailableError, errors.TimedOutError):
+        except errors.UnavailableError, errors.TimedOutError:
             if time.monotonic() >= deadline_s:
                 raise
         else:

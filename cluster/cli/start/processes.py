@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, TypeVar
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
@@ -29,8 +29,6 @@ ConfigOption = Annotated[
     ),
 ]
 ParentOption = Annotated[bool, typer.Option("--with-parent", hidden=True)]
-
-S = TypeVar("S", bound="ProcessSettings")
 
 
 def node(config: ConfigOption = None, with_parent: ParentOption = False) -> None:
@@ -100,7 +98,9 @@ def web(config: ConfigOption = None, with_parent: ParentOption = False) -> None:
     _run(settings.WebSettings, config, with_parent, run)
 
 
-def _run(kind: type[S], config: Path | None, with_parent: bool, run: Callable[[S], int]) -> None:
+def _run[S: "ProcessSettings"](
+    kind: type[S], config: Path | None, with_parent: bool, run: Callable[[S], int]
+) -> None:
     from mailraft.cluster.local import child
     from mailraft.cluster.process import settings
 

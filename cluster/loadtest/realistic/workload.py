@@ -182,7 +182,7 @@ class RealisticWorkload(MailWorkload):
         )
         try:
             raw = await self._call_for(model.account, partial(self._fetch, request))
-        except (errors.MessageNotFoundError, errors.BlobNotFoundError):
+        except errors.MessageNotFoundError, errors.BlobNotFoundError:
             if expected.may_be_deleted:
                 return 0
             raise

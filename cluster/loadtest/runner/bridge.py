@@ -6,15 +6,13 @@ import asyncio
 import threading
 from collections import deque
 from collections.abc import Coroutine
-from typing import Any, TypeVar
+from typing import Any
 
 import gevent
 import uvloop
 from gevent.event import AsyncResult
 
 from mailraft.cluster.loadtest.connection import LoadTarget, StubConnection
-
-_T = TypeVar("_T")
 
 
 class AsyncBridge:
@@ -28,11 +26,11 @@ class AsyncBridge:
         self._wakeup.start(self._wake_greenlets)
         threading.Thread(target=self.loop.run_forever, daemon=True).start()
 
-    def run(self, work: Coroutine[Any, Any, _T]) -> _T:
+    def run[T](self, work: Coroutine[Any, Any, T]) -> T:
         """Run a coroutine on the event loop and return its result, blocking only this greenlet."""
         waiting = AsyncResult()
         self.loop.call_soon_threadsafe(self._start_task, work, waiting)
-        done: asyncio.Task[_T] = waiting.get()
+        done: asyncio.Task[T] = waiting.get()
         return done.result()
 
     def connect(self, target: LoadTarget) -> StubConnection:

@@ -574,7 +574,7 @@ def _is_signed_by(directory: Path, name: str, authority: _Identity) -> bool:
     try:
         certificate = _load_certificate(directory / f"{name}.pem")
         certificate.verify_directly_issued_by(authority.certificate)
-    except (ValueError, TypeError, InvalidSignature):
+    except ValueError, TypeError, InvalidSignature:
         return False
     return True
 

@@ -55,7 +55,7 @@ def find_issuer(
     for issuer in issuers:
         try:
             certificate.verify_directly_issued_by(issuer)
-        except (InvalidSignature, UnsupportedAlgorithm, ValueError, TypeError):
+        except InvalidSignature, UnsupportedAlgorithm, ValueError, TypeError:
             continue
         return issuer
     return None

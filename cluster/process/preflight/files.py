@@ -46,7 +46,7 @@ def check_data_directory(directory: Path, cluster_id: str, node: int) -> None:
         errors.UnknownRecordFormatError,
     ) as error:
         raise SettingsError(f"bad setting data_dir: {error}") from error
-    except (errors.EngineError, OSError):
+    except errors.EngineError, OSError:
         # A running node may delete a file while it is being read, and a node with a damaged store
         # starts and rebuilds the store from its peers.
         pass

@@ -9,7 +9,7 @@ from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from types import UnionType
-from typing import Annotated, Any, Literal, TypeVar, Union, get_args, get_origin
+from typing import Annotated, Any, Literal, Union, get_args, get_origin
 
 import pydantic_settings
 from pydantic import BaseModel, ValidationError
@@ -23,8 +23,6 @@ from mailraft.cluster.process.settings.servers import NodeSettings, RouterSettin
 from mailraft.cluster.process.settings.web import WebSettings
 from mailraft.common import textfile
 
-S = TypeVar("S", bound=ProcessSettings)
-M = TypeVar("M", bound=BaseModel)
 Origin = Literal["default", "file", "environment"]
 
 
@@ -40,7 +38,7 @@ class EffectiveSetting:
     origin: Origin
 
 
-def load(kind: type[S], path: Path | None) -> S:
+def load[S: ProcessSettings](kind: type[S], path: Path | None) -> S:
     """Load settings from a TOML file and the environment, or only the environment if `path` is
     None.
 
@@ -55,7 +53,9 @@ def load(kind: type[S], path: Path | None) -> S:
         raise SettingsError(_format_environment_error(error, kind)) from None
 
 
-def validate(kind: type[M], values: Mapping[str, Any], path: Path, *, table: str = "") -> M:
+def validate[M: BaseModel](
+    kind: type[M], values: Mapping[str, Any], path: Path, *, table: str = ""
+) -> M:
     """Validate settings that are meant for another machine. Raises SettingsError.
 
     The environment is ignored, and relative paths stay relative. An error names the file `path`

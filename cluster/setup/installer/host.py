@@ -169,7 +169,7 @@ class Host:
         try:
             connection.request("GET", f"{parts.path}?{parts.query}")
             return connection.getresponse().read().decode(errors="replace")
-        except (OSError, http.client.HTTPException):
+        except OSError, http.client.HTTPException:
             return None
         finally:
             connection.close()

@@ -162,7 +162,7 @@ class ServicePlan:
             address = variables.get("MAILRAFT_LISTEN_ADDRESS") or str(values["listen_address"])
             if not self._host.is_port_in_use(address):
                 return False
-        except (ValueError, KeyError, OverflowError):
+        except ValueError, KeyError, OverflowError:
             return False  # `mailraft config check` reports a damaged file.
         self._run.note(
             f"{service.unit} is not started, because another program listens on {address}; run "

@@ -91,7 +91,7 @@ def _read_cluster_id(run: Installation) -> str:
     try:
         cluster_map = json.loads(run.host.read(MAP_FILE) or b"{}")
         return str(cluster_map.get("cluster_id") or cluster_map.get("clusterId") or "")
-    except (ValueError, AttributeError):
+    except ValueError, AttributeError:
         return ""  # The file is reported as a conflict.
 
 
@@ -123,7 +123,7 @@ def _check_no_second_cluster(run: Installation, files: FilePlan) -> None:
             for each in cluster_map["meta"]["replicas"]
             if each.get("role") == "REPLICA_ROLE_VOTER"
         }
-    except (ValueError, KeyError, TypeError):
+    except ValueError, KeyError, TypeError:
         return  # `mailraft config check` reports a damaged map.
     has_data = any(
         each.name != "lost+found"
@@ -149,7 +149,7 @@ def _check_name_is_reachable(run: Installation, files: FilePlan) -> None:
     own = {each.node for each in run.manifest.services if each.node}
     try:
         members = _list_members(json.loads(files.read(MAP_FILE) or b"{}"))
-    except (ValueError, KeyError, TypeError):
+    except ValueError, KeyError, TypeError:
         members = own  # `mailraft config check` reports a damaged map.
     if members - own:
         raise RefusedError(problem, hint)
@@ -165,7 +165,7 @@ def _list_members(cluster_map: dict[str, Any]) -> set[int]:
 def _parse_data_dir(content: bytes | None) -> str:
     try:
         data_dir = tomllib.loads((content or b"").decode())["data_dir"]
-    except (ValueError, KeyError):
+    except ValueError, KeyError:
         return ""
     return str(PurePosixPath(SETTINGS_DIRECTORY, str(data_dir)))
 

@@ -190,7 +190,7 @@ async def _copy(transfer: _MessageTransfer, ranges: uids.Ranges, by_uid: bool) -
         # UID COPY ignores UIDs that do not exist; COPY is all or nothing (RFC 2180 section 4.4).
         if not by_uid and len(transfer.new_uids) < uids.count(ranges):
             raise NoError("Some of the requested messages no longer exist", "EXPUNGEISSUED")
-    except (MailraftError, NoError):
+    except MailraftError, NoError:
         await transfer.roll_back()
         with suppress(MailraftError):  # The expunges let the client correct its command.
             await transfer.connection.send_updates(expunges=True)

@@ -131,7 +131,7 @@ class SectionSender:
                     if pipeline:
                         pipeline.end_message()
                     await self._out.drain()
-            except (errors.MailraftError, NoError):
+            except errors.MailraftError, NoError:
                 await self._store_announced()
                 raise
             await self._store_announced()

@@ -78,7 +78,7 @@ async def _keep_subscriptions(connection: ImapConnection, paths: list[str]) -> N
     """Keep names subscribed after their mailboxes are gone (RFC 3501 section 6.3.6)."""
     try:
         await attributes.add_subscriptions(connection.personal.mail, connection.account, paths)
-    except (ImapError, MailraftError):
+    except ImapError, MailraftError:
         # The command itself has taken effect, so it must not be reported as failed.
         connection.out.write_untagged(
             "NO The subscription to the old mailbox name could not be kept"

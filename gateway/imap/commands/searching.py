@@ -27,7 +27,7 @@ async def _handle_search(connection: ImapConnection, command: c.SearchCommand) -
         connection.updates.check_tag(connection.tag)
     try:
         await _search_and_respond(connection, command)
-    except (NoError, MailraftError):
+    except NoError, MailraftError:
         # A pipelined STORE $ must not change what an earlier search found (RFC 5182 section 2.1).
         if "SAVE" in options:
             selected.saved = []

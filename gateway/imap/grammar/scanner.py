@@ -9,7 +9,6 @@ import re
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from datetime import date, datetime, timedelta, timezone
-from typing import TypeVar
 
 from mailraft.gateway.common.spool import SpoolExtent
 from mailraft.gateway.mailboxes.imap_errors import BadError
@@ -17,7 +16,6 @@ from mailraft.gateway.mailboxes.names import normalize_inbox
 from mailraft.mime import utf7
 from mailraft.mime.dates import MONTH_ABBREVIATIONS
 
-T = TypeVar("T")
 Piece = bytes | SpoolExtent
 """A line or a literal of a command. Only the literals of APPEND and REPLACE are extents."""
 
@@ -196,7 +194,7 @@ class CommandScanner:
                 name = INVALID_MAILBOX_NAME
         return normalize_inbox(name)
 
-    def read_list(self, read_item: Callable[[], T], allow_empty: bool = False) -> list[T]:
+    def read_list[T](self, read_item: Callable[[], T], allow_empty: bool = False) -> list[T]:
         """Read a parenthesized list, calling `read_item` for each of its items.
 
         An empty list is accepted only if `allow_empty` is true.
@@ -213,7 +211,7 @@ class CommandScanner:
                 return items
             self.expect_space()
 
-    def read_item_or_list(self, read_item: Callable[[], T]) -> list[T]:
+    def read_item_or_list[T](self, read_item: Callable[[], T]) -> list[T]:
         """Read either a single item or a parenthesized list of items, and return them as a list."""
         return self.read_list(read_item) if self.peek(b"(") else [read_item()]
 

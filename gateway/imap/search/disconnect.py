@@ -8,17 +8,16 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Coroutine
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
     from mailraft.gateway.imap.connection import ImapConnection
 
-T = TypeVar("T")
 
 CHECK_INTERVAL_S = 1.0
 
 
-async def cancel_on_disconnect(connection: ImapConnection, search: Coroutine[Any, Any, T]) -> T:
+async def cancel_on_disconnect[T](connection: ImapConnection, search: Coroutine[Any, Any, T]) -> T:
     """Run a search and return its result. Raises OSError if the client disconnects first.
 
     The search must not write to the connection.

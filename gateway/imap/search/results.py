@@ -4,20 +4,19 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Iterable
 from itertools import islice
-from typing import Final, TypeVar
+from typing import Final
 
 from mailraft.common.pacing import iterate_paced
 from mailraft.gateway.imap.grammar.commands import SearchCommand
 from mailraft.gateway.mailboxes import uids
 
-T = TypeVar("T")
 _BATCH_SIZE: Final = 1_000
 
 # Inclusive ranges in result order. Unlike uids.Ranges, those of a SORT do not ascend.
 Runs = list[tuple[int, int]]
 
 
-async def iter_batches(items: Iterable[T]) -> AsyncIterator[list[T]]:
+async def iter_batches[T](items: Iterable[T]) -> AsyncIterator[list[T]]:
     """Yield items in batches that are small enough to process without blocking the event loop."""
     remaining = iter(items)
     async for batch in iterate_paced(iter(lambda: list(islice(remaining, _BATCH_SIZE)), [])):

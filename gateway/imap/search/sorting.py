@@ -62,7 +62,7 @@ async def sort_messages(
             sizes_bytes=[sizes[uid] for uid in wanted] if sizes else (),
             consistency=Consistency.SESSION,
         )
-    except (errors.UnimplementedError, errors.OverloadedError, errors.DeadlineExceededError):
+    except errors.UnimplementedError, errors.OverloadedError, errors.DeadlineExceededError:
         return await _sort_envelopes(client, selected, matches, descending, sizes)
 
 

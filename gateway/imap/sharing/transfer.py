@@ -83,7 +83,7 @@ class CrossAccountTransfer:
                 await write_once(
                     self._selected.mail.expunge_messages, self._selected.account, originals
                 )
-            except (errors.PermissionDeniedError, errors.MailboxNotFoundError):
+            except errors.PermissionDeniedError, errors.MailboxNotFoundError:
                 await self._remove_entries(copies)  # A later grant must not resume this command.
                 raise
             self._new_uids.update(sorted(copies.items()))

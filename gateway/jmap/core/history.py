@@ -107,8 +107,9 @@ class TypeHistory:
             hide_deleted=True,
         )
         # Only an owner may follow documents. The prefix limits what the user learns of them.
-        response: change_pb2.ListChangesResponse
-        response = await self.account.read(request, as_owner=bool(self.prefix))
+        response: change_pb2.ListChangesResponse = await self.account.read(
+            request, as_owner=bool(self.prefix)
+        )
         return response
 
     def _select(self, names: list[str]) -> list[str]:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from abc import abstractmethod
 from collections.abc import Callable, Collection, Mapping, Sequence
-from typing import Any, ClassVar, Final, NamedTuple, TypeVar
+from typing import Any, ClassVar, Final, NamedTuple
 
 from mailraft.gateway.jmap.core import limits
 from mailraft.gateway.jmap.core.call import MethodCall
@@ -17,7 +17,6 @@ from mailraft.wire.limits import PAGE_SIZE_MAX
 
 ObjectTest = Callable[[JsonObject], bool]
 _OPERATORS: Final = ("AND", "OR", "NOT")
-_T = TypeVar("_T")
 
 
 class SortComparator(NamedTuple):
@@ -49,15 +48,15 @@ class QueryWindow(NamedTuple):
         )
 
 
-def translate_filter(
+def translate_filter[T](
     arguments: JsonMembers,
-    translate: Callable[[JsonMembers, str], _T],
-    combine: Callable[[str, list[_T]], _T],
-) -> _T:
+    translate: Callable[[JsonMembers, str], T],
+    combine: Callable[[str, list[T]], T],
+) -> T:
     """Translate each property of each FilterCondition, and combine the results by operator."""
     nodes = 0
 
-    def visit(node: JsonMembers, depth: int) -> _T:
+    def visit(node: JsonMembers, depth: int) -> T:
         nonlocal nodes
         nodes += max(1, len(node.values))
         if depth > limits.FILTER_DEPTH_MAX or nodes > limits.FILTER_NODES_MAX:

@@ -8,11 +8,11 @@ import re
 from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
-from typing import Any, Final, TypeAlias, TypeVar
+from typing import Any, Final
 
 from mailraft.gateway.jmap.core.errors import JmapError, invalid_property
 
-JsonObject: TypeAlias = dict[str, Any]
+type JsonObject = dict[str, Any]
 
 INT_MAX: Final = 2**53 - 1
 EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
@@ -26,7 +26,6 @@ _TYPE_NAMES: Final[dict[type, str]] = {
     list: "an array",
     dict: "an object",
 }
-_T = TypeVar("_T")
 
 
 class JsonMembers:
@@ -38,14 +37,14 @@ class JsonMembers:
         self.values = values
         self.create_error = create_error
 
-    def get(self, name: str, kind: type[_T]) -> _T | None:
+    def get[T](self, name: str, kind: type[T]) -> T | None:
         """Return an optional member."""
         value = self.values.get(name)
         if value is not None and type(value) is not kind:
             raise self.create_error(name, f"must be {_TYPE_NAMES[kind]}")
         return value
 
-    def require(self, name: str, kind: type[_T]) -> _T:
+    def require[T](self, name: str, kind: type[T]) -> T:
         """Return a member that must be present."""
         value = self.get(name, kind)
         if value is None:
@@ -64,7 +63,7 @@ class JsonMembers:
             raise self.create_error(name, f"must be from {minimum} to {maximum}")
         return value
 
-    def get_list(self, name: str, kind: type[_T]) -> list[_T] | None:
+    def get_list[T](self, name: str, kind: type[T]) -> list[T] | None:
         """Return an optional array whose items have one type."""
         items = self.get(name, list)
         if items and any(type(each) is not kind for each in items):
@@ -135,7 +134,7 @@ def hash_json(value: object) -> str:
     return hashlib.sha256(encode_json(value)).hexdigest()[:24]
 
 
-def split_batches(items: Sequence[_T], size: int) -> Iterator[Sequence[_T]]:
+def split_batches[T](items: Sequence[T], size: int) -> Iterator[Sequence[T]]:
     """Yield consecutive slices of at most `size` items."""
     for start in range(0, len(items), size):
         yield items[start : start + size]

@@ -175,7 +175,7 @@ def parse_date(raw: str) -> str | None:
     try:
         local = EPOCH + timedelta(seconds=local_ms // 1000)
         zone = timezone(timedelta(seconds=offset_s))
-    except (OverflowError, ValueError):
+    except OverflowError, ValueError:
         return None
     return local.replace(tzinfo=zone).isoformat().replace("+00:00", "Z")
 

@@ -66,7 +66,7 @@ class JmapBlob:
                 return cls(account, message.blob_id, message.size_bytes, message.id, part_ids)
             probe = blob_pb2.GetBlobRequest(blob_id=match["upload"], length_bytes=1)
             stored = await account.read(probe)
-        except (errors.MessageNotFoundError, errors.BlobNotFoundError):
+        except errors.MessageNotFoundError, errors.BlobNotFoundError:
             raise _not_found() from None
         if not hmac.compare_digest(stored.sha256.hex()[:32], match["hash"]):
             raise _not_found()
@@ -77,7 +77,7 @@ class JmapBlob:
         """Whether a node can send the content, so that the gateway need not hold it."""
         return len(self.part_ids) <= (1 if self.message_id else 0)
 
-    async def stream(self, offsets: range | None = None) -> AsyncGenerator[bytes, None]:
+    async def stream(self, offsets: range | None = None) -> AsyncGenerator[bytes]:
         """Yield the content if `is_streamed`, and otherwise the message that contains it.
 
         `offsets` selects a range of a blob that is not a part.

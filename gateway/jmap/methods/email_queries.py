@@ -94,7 +94,12 @@ async def query_emails(call: MethodCall) -> JsonObject:
             await call.pacer.checkpoint()
         step = slice(start, start + _STEP_IDS)
         formatted = list(
-            map(email_ids.format_email_id, page.message_ids[step], page.thread_ids[step])
+            map(
+                email_ids.format_email_id,
+                page.message_ids[step],
+                page.thread_ids[step],
+                strict=True,
+            )
         )
         call.count_output(sum(map(len, formatted)))
         ids += formatted
@@ -123,7 +128,9 @@ async def list_query_changes(call: MethodCall) -> JsonObject:
         has_maximum = call.arguments.get_int("maxChanges") is not None
         kind = "tooManyChanges" if has_maximum else "cannotCalculateChanges"
         raise MethodError(kind, "the result has changed too much") from None
-    removed = list(map(email_ids.format_email_id, changes.removed_ids, changes.removed_thread_ids))
+    removed = list(
+        map(email_ids.format_email_id, changes.removed_ids, changes.removed_thread_ids, strict=True)
+    )
     rows = iterate_paced(changes.added)
     added = {row.position: email_ids.get_email_id(row.message) async for row in rows}
     return queries.format_query_changes(call, changes.state, removed, added, changes.total)
@@ -146,7 +153,7 @@ async def list_all(
             raise MethodError("serverUnavailable", "the list changed during the call") from None
         state = state or page.state
         check_count(range(page.total), maximum)
-        ids += map(email_ids.format_email_id, page.message_ids, page.thread_ids)
+        ids += map(email_ids.format_email_id, page.message_ids, page.thread_ids, strict=True)
         if page.position + len(page.message_ids) >= page.total:
             return state, ids
         request.anchor = page.message_ids[-1]

@@ -196,7 +196,7 @@ class EmailType(LoggedType):
     ) -> list[JsonObject]:
         try:
             return await self._describe_exactly(messages, properties, request)
-        except (errors.BlobCorruptError, errors.ColdStorageUnavailableError):
+        except errors.BlobCorruptError, errors.ColdStorageUnavailableError:
             # One unreadable message must not keep a client from listing its mailbox.
             if not all(each in _METADATA or each in _DERIVED for each in properties):
                 raise

@@ -128,7 +128,7 @@ class IdentityType(SinglyWrittenType):
         rules = SenderRules(self.account.store, self.call.context.user.services.addresses)
         try:
             await rules.check_record(self.account.name, record)
-        except (errors.SenderNotAllowedError, DomainSuspendedError):
+        except errors.SenderNotAllowedError, DomainSuspendedError:
             raise SetError("forbiddenFrom", f"the user may not send from {address}") from None
 
     async def _merge(self, current: JsonObject, changes: JsonMembers) -> JsonObject:

@@ -199,7 +199,7 @@ class ChangeFollower:
             self._watches.pop(account_id, ExitStack()).close()
             self.positions.pop(account_id, None)
             self._wakeup.set()  # Its owner must now be watched for a new grant.
-        except (errors.MailraftError, TimeoutError):
+        except errors.MailraftError, TimeoutError:
             self._outdated.add(account_id)
             self._retry_due_s = time.monotonic() + _RETRY_S
 

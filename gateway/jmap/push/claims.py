@@ -78,7 +78,7 @@ class SubscriptionClaim:
                 if time.monotonic() >= push_due_s:
                     pause_s = await self._push()
                     push_due_s = time.monotonic() + pause_s
-            except (errors.MailraftError, TimeoutError):
+            except errors.MailraftError, TimeoutError:
                 self._follower.rewind(self._pushed)
                 await asyncio.sleep(BACKOFF_MIN_S)
                 continue

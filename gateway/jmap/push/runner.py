@@ -153,7 +153,7 @@ class SubscriptionRunner:
                 self._claims.add(claim)
                 with self._gauge.track_inprogress():
                     await claim.run()
-            except (SubscriptionLostError, errors.MailraftError):
+            except SubscriptionLostError, errors.MailraftError:
                 pass  # If the subscription is still due, the next poll finds it.
             except Exception:
                 log.exception("a push subscription waits for its next claim after an error")

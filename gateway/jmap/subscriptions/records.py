@@ -64,7 +64,7 @@ class SubscriptionRecord:
             members["topics"] = [PushTopic(**each) for each in members.get("topics", ())]
             known = {name: members[name] for name in cls.__dataclass_fields__ if name in members}
             return cls(**known, due_time_ms=document.due_time_ms, etag=document.etag)
-        except (ValueError, TypeError, KeyError):
+        except ValueError, TypeError, KeyError:
             return None
 
     def build_change(self) -> PutDocument:

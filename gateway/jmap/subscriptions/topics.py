@@ -14,13 +14,13 @@ import json
 import secrets
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass, field
-from typing import Final, TypeAlias
+from typing import Final
 
 MESSAGE_MAX_BYTES = 3_993  # RFC 8291 section 4 guarantees this much plaintext.
 MESSAGE_TTL_S: Final = 86_400
 _NAME_BYTES: Final = 12  # Apple's service refuses a name that is not valid base64url.
 
-ChangedStates: TypeAlias = dict[str, dict[str, str]]  # The keys are an account ID and a type.
+type ChangedStates = dict[str, dict[str, str]]  # The keys are an account ID and a type.
 
 
 @dataclass(slots=True)

@@ -70,7 +70,7 @@ def check_manifest(database: Path) -> None:
     try:
         name = (database / "CURRENT").read_text("ascii").strip()
         data = (database / name).read_bytes()
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return  # Either the directory is new, or RocksDB will report the problem itself.
     block = log_blocks.find_damaged_block(data)
     if block is not None:

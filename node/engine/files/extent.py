@@ -73,6 +73,6 @@ def _latest_configuration(backend: Backend, state: GroupState) -> Configuration:
     """Return the latest configuration in a log, or the one at its base if the log is corrupt."""
     try:
         configurations = read_configurations(backend, state)
-    except (LogCorruptError, CorruptionError):
+    except LogCorruptError, CorruptionError:
         configurations = ()
     return configurations[-1][1] if configurations else state.metadata.base.configuration

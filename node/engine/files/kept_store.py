@@ -205,6 +205,6 @@ def _read(backend: Backend, key: bytes) -> bytes | None:
         encoded = backend.get(keys.BODY, key)
         if encoded is not None:
             bodies.verify(encoded)
-    except (CorruptionError, bodies.BodyCorruptError):
+    except CorruptionError, bodies.BodyCorruptError:
         return None
     return encoded

@@ -69,7 +69,7 @@ def load(database: Path) -> list[LostFile]:
         return []
     try:
         return [LostFile(**each) for each in json.loads((database / RECORD_FILE).read_bytes())]
-    except (FileNotFoundError, ValueError, TypeError):
+    except FileNotFoundError, ValueError, TypeError:
         return []
 
 

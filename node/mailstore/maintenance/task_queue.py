@@ -14,7 +14,6 @@ from __future__ import annotations
 
 import math
 from itertools import islice
-from typing import TypeAlias
 
 from mailraft.internal.v1 import command_pb2, split_pb2
 from mailraft.node.common.interfaces import View
@@ -22,7 +21,7 @@ from mailraft.node.engine import keys
 from mailraft.node.mailstore.splits import ownership
 from mailraft.node.mailstore.transaction import Transaction
 
-TaskKind: TypeAlias = "command_pb2.ChoreKind.ValueType"
+type TaskKind = "command_pb2.ChoreKind.ValueType"
 
 CLEAR_MAILBOX: TaskKind = command_pb2.CHORE_KIND_CLEAR_MAILBOX
 CLEAR_ACCOUNT: TaskKind = command_pb2.CHORE_KIND_CLEAR_ACCOUNT

@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from functools import partial
-from typing import NamedTuple, TypeAlias, TypeVar
+from typing import NamedTuple
 
 from mailraft.internal.v1 import record_pb2
 from mailraft.node.common.interfaces import View
@@ -21,18 +21,18 @@ from mailraft.node.mailstore.errors import MailstoreError
 from mailraft.node.mailstore.queries import marked_messages, queries, thread_ids
 from mailraft.v1 import error_pb2
 
-ObjectKind: TypeAlias = record_pb2.ObjectKind.ValueType
+type ObjectKind = record_pb2.ObjectKind.ValueType
 # Threads are not in the change log, and have no ObjectKind. A thread changes when a message joins
 # or leaves it (RFC 8621 section 3).
 THREAD = record_pb2.ObjectKind.ValueType(100)
 # A document is identified by its name, and every other object by its number.
-ObjectKey: TypeAlias = int | str
+type ObjectKey = int | str
 # Given a MODSEQ and its record, this returns each change as a caller sees it, or None to hide it.
-ChangeTranslator: TypeAlias = Callable[
+type ChangeTranslator = Callable[
     [int, record_pb2.ChangeRecord], Sequence[record_pb2.ObjectChange | None]
 ]
 # Given a thread, this returns the numbers of its current messages.
-MemberLister: TypeAlias = Callable[[int], Iterable[int]]
+type MemberLister = Callable[[int], Iterable[int]]
 _MESSAGE = record_pb2.OBJECT_KIND_MESSAGE
 _MAILBOX = record_pb2.OBJECT_KIND_MAILBOX
 _CREATED = record_pb2.CHANGE_KIND_CREATED
@@ -241,10 +241,7 @@ def _list_thread_changes(
     return [(change.thread, change.change)] if change.thread else []
 
 
-K = TypeVar("K")
-
-
-def _merge_change(
+def _merge_change[K](
     net_changes: dict[K, _NetChange], key: K, change: record_pb2.ChangeKind.ValueType
 ) -> None:
     net_changes.setdefault(key, _NetChange(change)).exists = change != _DESTROYED

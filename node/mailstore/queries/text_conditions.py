@@ -12,7 +12,7 @@ from collections import defaultdict
 from collections.abc import Awaitable, Callable, Collection, Generator, Iterator, Mapping
 from dataclasses import dataclass, field
 from functools import cached_property, reduce
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 from mailraft.mime.folding import build_matcher
 from mailraft.mime.message_text import SearchableText
@@ -22,7 +22,6 @@ from mailraft.wire.derived_text import get_header_values
 # A search yields None where it may be paused, or work that must be awaited before it resumes.
 Pause = Awaitable[None] | None
 # A set of message numbers, or a bitmap of ranges of message numbers.
-_Members = TypeVar("_Members", set[int], int)
 
 
 @dataclass(frozen=True)
@@ -140,12 +139,12 @@ class TextFilter:
                 return _Node("implied") if node == self._implied else _Node("other", is_open=True)
 
 
-def _evaluate(
+def _evaluate[Members: (set[int], int)](
     node: _Node,
-    everything: _Members,
-    nothing: _Members,
-    look_up: Callable[[TextCondition], tuple[_Members, _Members]],
-) -> tuple[_Members, _Members]:
+    everything: Members,
+    nothing: Members,
+    look_up: Callable[[TextCondition], tuple[Members, Members]],
+) -> tuple[Members, Members]:
     """Return the members that certainly match a node, and those that possibly or certainly do."""
     if node.kind == "implied":
         return everything, everything

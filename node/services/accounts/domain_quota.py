@@ -33,5 +33,5 @@ async def apply_domain_quota(
         bounds = (default_bytes, record.get("max_quota_bytes"))
         action.quota_bytes = min(filter(None, bounds), default=0)
         action.quota_messages = record.get("default_quota_messages", action.quota_messages)
-    except (AttributeError, TypeError, ValueError):
+    except AttributeError, TypeError, ValueError:
         raise errors.UnavailableError("the record of the domain is damaged") from None

@@ -8,7 +8,6 @@ import secrets
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import replace
-from typing import TypeVar
 
 from mailraft.internal.v1 import command_pb2, record_pb2
 from mailraft.node.common.interfaces import View
@@ -42,7 +41,6 @@ REHASH_TIMEOUT_S = 2.0
 _DIGEST_BYTES = 150  # This includes the overhead of an entry in a set.
 _HASH_BYTES = passwords.MEMORY_KIB * 1024
 _HASH_MEMORY = process_budget.get_pool("password_hashing", _HASH_BYTES)
-_T = TypeVar("_T")
 _LINEARIZABLE = common_pb2.CONSISTENCY_LINEARIZABLE
 
 
@@ -202,21 +200,21 @@ class PasswordCheckHandler:
         await mutations.propose(replica, command, replace(call, deadline_s=now_s + timeout_s))
         self._success_cache.add(new_hash, request.password)
 
-    async def _compute(
+    async def _compute[T](
         self,
         account_id: str,
-        function: Callable[..., _T],
+        function: Callable[..., T],
         *arguments: object,
         size_bytes: int = _HASH_BYTES,
-        on_result: Callable[[_T], None] | None = None,
-    ) -> _T:
+        on_result: Callable[[T], None] | None = None,
+    ) -> T:
         """Run a password hash function in a worker thread, one call at a time and by turns.
 
         `on_result` is called even if the call is cancelled while the function runs.
         Raises OverloadedError if too many calls are already waiting, or if memory is short.
         """
 
-        def report(hashing: asyncio.Future[_T]) -> None:
+        def report(hashing: asyncio.Future[T]) -> None:
             if on_result and not hashing.cancelled() and hashing.exception() is None:
                 on_result(hashing.result())
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import grpc
 
@@ -19,8 +19,6 @@ from mailraft.wire import errors
 from mailraft.wire.channels import ChannelCache
 from mailraft.wire.name_search import WEB_ACCOUNT
 from mailraft.wire.slots import compute_slot
-
-T = TypeVar("T")
 
 RETRY_PAUSE_S: Final = 0.1
 # This table has the stub of each method, and its purpose for error messages.
@@ -82,7 +80,7 @@ class PointerClient:
         response = await self.call("DescribeNames", self._local.describe, request, deadline_s)
         return response.statuses
 
-    async def call(
+    async def call[T](
         self, method: str, local: Callable[[Any], Awaitable[T]], request: Any, deadline_s: float
     ) -> T:
         """Send a request to its shard. `local` serves it if this node is one of the voters."""

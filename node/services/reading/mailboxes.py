@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import replace
-from typing import TypeVar
 
 from mailraft.internal.v1 import record_pb2
 from mailraft.node.common.interfaces import View
@@ -27,9 +26,6 @@ from mailraft.wire import errors, limits, rights, tokens
 # half of its remaining time.
 COUNTS_WAIT_S = 0.5
 
-_Request = TypeVar("_Request", pb.GetMailboxRequest, pb.ListMailboxesRequest)
-_Response = TypeVar("_Response")
-
 
 class MailboxReadHandler:
     def __init__(self, runner: QueryRunner) -> None:
@@ -47,17 +43,17 @@ class MailboxReadHandler:
             raise validate.bad_field_error("hide_deleted", "requires thread_counts")
         return await self._read(request, _list_mailboxes, call, hides_deleted=request.hide_deleted)
 
-    async def _read(
+    async def _read[Request: (pb.GetMailboxRequest, pb.ListMailboxesRequest), Response](
         self,
-        request: _Request,
-        respond: Callable[[_Request, AccountReadView, ThreadCounts | None], _Response],
+        request: Request,
+        respond: Callable[[Request, AccountReadView, ThreadCounts | None], Response],
         call: HandlerCall,
         *,
         hides_deleted: bool = False,
-    ) -> _Response:
+    ) -> Response:
         """Call `respond` with an account and, unless they are omitted, its thread counts."""
 
-        def count_and_respond(turn: QueryTurn) -> Steps[_Response]:
+        def count_and_respond(turn: QueryTurn) -> Steps[Response]:
             counts = yield from turn.index.count_threads(turn.account)
             return respond(
                 request, turn.snapshot, counts if _shows_threads(request, turn.snapshot) else None
@@ -81,7 +77,7 @@ class MailboxReadHandler:
         brief = replace(call, deadline_s=min(now_s + COUNTS_WAIT_S, (now_s + call.deadline_s) / 2))
         try:
             return await runner.read_table(account_id, snapshot, count_and_respond, brief)
-        except (errors.DeadlineExceededError, errors.OverloadedError):
+        except errors.DeadlineExceededError, errors.OverloadedError:
             snapshot = await read_levels.read_account(account_id, request.read_options, call)
             return respond(request, snapshot, None)
 

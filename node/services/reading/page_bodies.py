@@ -124,6 +124,6 @@ class PageBodyReader:
                 zstd.size_bytes = row.size_bytes
             else:
                 body.content.raw = blob_source.decompress(self._replica, row, stored)
-        except (bodies.BodyCorruptError, errors.BlobCorruptError):
+        except bodies.BodyCorruptError, errors.BlobCorruptError:
             return
         body.sha256 = row.sha256

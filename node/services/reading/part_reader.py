@@ -9,7 +9,7 @@ from bisect import bisect_right
 from collections.abc import AsyncGenerator, Callable
 from contextlib import aclosing
 from itertools import accumulate
-from typing import Self, TypeVar
+from typing import Self
 
 from mailraft.mime.transfer_streams import DECODERS, PartDecoder
 from mailraft.node.mailstore.queries import queries
@@ -19,8 +19,6 @@ from mailraft.node.services.reading import blob_source
 from mailraft.v1.blob_pb2 import BodyPart
 from mailraft.wire.fairness.account_shares import current_account
 from mailraft.wire.fairness.slots import FairSlots
-
-T = TypeVar("T")
 
 DECODE_INLINE_MAX_BYTES = 32 * 1024  # More than this is decoded in a thread.
 # A message of 50 MiB consists of 100 stored bodies. If they are cold, reading them one after
@@ -52,7 +50,7 @@ class PartReader:
 
     async def read(
         self, part: BodyPart, decoder: PartDecoder, skip_bytes: int = 0
-    ) -> AsyncGenerator[bytes, None]:
+    ) -> AsyncGenerator[bytes]:
         """Yield the decoded bytes of a part after the first `skip_bytes`. A piece may be empty."""
         begin, end = part.body_offset_bytes, part.body_offset_bytes + part.body_size_bytes
         if part.encoding not in DECODERS:
@@ -84,7 +82,7 @@ class PartReader:
         reader._current = 0, content
         return reader
 
-    async def run(self, decode: Callable[[], T], size_bytes: int) -> T:
+    async def run[T](self, decode: Callable[[], T], size_bytes: int) -> T:
         """Run a function that processes `size_bytes`, without blocking the event loop for long."""
         if size_bytes <= DECODE_INLINE_MAX_BYTES:
             await self._call.step.checkpoint()

@@ -14,7 +14,7 @@ from contextlib import closing
 from copy import copy
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from mailraft.internal.v1 import record_pb2
 from mailraft.node.mailstore.accounts.account_change import (
@@ -46,8 +46,6 @@ from mailraft.wire.deadlines import RESUME_AT_KEY
 # A turn decides at most this many rows from their records, and ends after this time.
 TURN_ROWS, TURN_S = 16_384, 0.2
 _CHUNK_ROWS = 128
-
-_Result = TypeVar("_Result")
 
 
 class ListIncompleteError(Exception):
@@ -83,21 +81,21 @@ class QueryRunner:
     ) -> None:
         self._scheduler, self.cache, self._search_index = scheduler, cache, search_index
 
-    async def read_list(
+    async def read_list[Result](
         self,
         account_id: str,
         snapshot: AccountReadView,
         definition: ListDefinition,
-        read: Callable[[QueryTurn, ResultList], Steps[_Result]],
+        read: Callable[[QueryTurn, ResultList], Steps[Result]],
         call: HandlerCall,
         until_s: float = math.inf,
-    ) -> _Result:
+    ) -> Result:
         """Call `read` with a list that is at least as recent as `snapshot`.
 
         Raises ListIncompleteError if records remain to be read at the time `until_s`.
         """
 
-        def refresh_and_read(turn: QueryTurn) -> Steps[_Result | None]:
+        def refresh_and_read(turn: QueryTurn) -> Steps[Result | None]:
             results = yield from turn.index.open_list(turn.account, definition)
             if not results.is_current:
                 undecided = yield from turn.index.compute(results.refresh, 1 + results.conditions)
@@ -117,24 +115,24 @@ class QueryRunner:
             until_s=until_s,
         )
 
-    async def read_table(
+    async def read_table[Result](
         self,
         account_id: str,
         snapshot: AccountReadView,
-        read: Callable[[QueryTurn], Steps[_Result | None]],
+        read: Callable[[QueryTurn], Steps[Result | None]],
         call: HandlerCall,
         definition: ListDefinition | None = None,
         *,
         is_self_contained: bool = False,
         hides_deleted: bool = False,
         until_s: float = math.inf,
-    ) -> _Result:
+    ) -> Result:
         """Call `read` in each turn in which the table is up to date, until it returns a result.
 
         With `is_self_contained`, the result must depend only on mailboxes that the caller may read.
         """
 
-        def update_and_read(turn: QueryTurn) -> Steps[_Result | None]:
+        def update_and_read(turn: QueryTurn) -> Steps[Result | None]:
             is_current = yield from self.cache.update(turn.index, turn.account, turn.should_pause)
             return (yield from read(turn)) if is_current else None
 
@@ -162,7 +160,7 @@ class QueryRunner:
                         if call.node.now_s() >= until_s:
                             raise ListIncompleteError
                         await self._scheduler.wait_for_slice(call, is_first=False)
-        except (TimeoutError, errors.DeadlineExceededError):
+        except TimeoutError, errors.DeadlineExceededError:
             # A turn can outlast the reserve. Without progress, the caller would continue forever.
             if has_progressed and math.isfinite(until_s):
                 raise ListIncompleteError from None

@@ -6,7 +6,7 @@ import datetime as dt
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from copy import copy
-from typing import Final, TypeVar
+from typing import Final
 from zoneinfo import ZoneInfo
 
 from mailraft.internal.v1 import record_pb2
@@ -32,13 +32,6 @@ _ROLES: Final = {
     "bin": common_pb2.MAILBOX_ROLE_TRASH,
 }
 
-_Request = TypeVar(
-    "_Request",
-    search_pb2.SearchMessagesRequest,
-    query_pb2.QueryMessagesRequest,
-    query_pb2.ListQueryChangesRequest,
-)
-
 
 class SearchExpander:
     """Expands the search strings of one call, and remembers what their meaning depends on."""
@@ -50,7 +43,13 @@ class SearchExpander:
         self._mailboxes: _ReadableMailboxes | None = None
         self._has_relative_date = False
 
-    def expand(self, request: _Request) -> _Request:
+    def expand[
+        Request: (
+            search_pb2.SearchMessagesRequest,
+            query_pb2.QueryMessagesRequest,
+            query_pb2.ListQueryChangesRequest,
+        )
+    ](self, request: Request) -> Request:
         """Return a request with the same meaning and without search strings. Raises BAD_FIELD."""
         original = _get_filter(request)
         # The compiler rejects a larger filter.
@@ -132,7 +131,13 @@ def _scan_mailboxes(
             return
 
 
-def _get_filter(request: _Request) -> search_pb2.MessageFilter:
+def _get_filter[
+    Request: (
+        search_pb2.SearchMessagesRequest,
+        query_pb2.QueryMessagesRequest,
+        query_pb2.ListQueryChangesRequest,
+    )
+](request: Request) -> search_pb2.MessageFilter:
     if isinstance(request, search_pb2.SearchMessagesRequest):
         return request.filter
     return request.query.filter
@@ -151,7 +156,7 @@ def _load_zone(name: str) -> dt.tzinfo:
     validate.check_size(name, "search.time_zone", _ZONE_MAX_BYTES, minimum=0)
     try:
         return dt.UTC if name in ("", "UTC") else ZoneInfo(name)
-    except (KeyError, ValueError, OSError):
+    except KeyError, ValueError, OSError:
         raise validate.bad_field_error(
             "search.time_zone", "must be an IANA time zone, such as Europe/Berlin"
         ) from None

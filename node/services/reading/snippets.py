@@ -157,7 +157,7 @@ async def _read_message(
         row = queries.get_message_body(replica.view, account_id, record.message)
         parts = blob_source.read_range(replica, row, 0, message_text.MESSAGE_MAX_BYTES, call)
         return b"".join([each async for each in parts])
-    except (MailstoreError, errors.BlobNotFoundError):
+    except MailstoreError, errors.BlobNotFoundError:
         return b""
 
 

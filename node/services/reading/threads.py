@@ -53,7 +53,7 @@ class ThreadHandler:
 
     def _read(
         self, request: pb.BatchGetThreadsRequest, view: View, response: pb.BatchGetThreadsResponse
-    ) -> Generator[None, None, None]:
+    ) -> Generator[None]:
         prefix = account_key_prefix(request.account_id)
         account = queries.get_account(view, request.account_id)
         for thread_id in request.thread_ids:

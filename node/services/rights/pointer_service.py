@@ -72,7 +72,7 @@ async def _read_pointer(
     read.read_options.incarnation = request.holder_incarnation
     try:
         return await GetDocuments(read, call)
-    except (errors.AccountNotFoundError, errors.BadFieldError):
+    except errors.AccountNotFoundError, errors.BadFieldError:
         return None
     except MailstoreError as rejection:
         if rejection.reason != error_pb2.ERROR_REASON_ACCOUNT_NOT_FOUND:

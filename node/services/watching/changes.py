@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 from functools import partial
-from typing import Any, TypeAlias
+from typing import Any
 
 from mailraft.internal.v1 import record_pb2
 from mailraft.node.mailstore import uid_sets
@@ -22,7 +22,7 @@ from mailraft.v1 import change_pb2 as pb
 from mailraft.v1 import common_pb2
 from mailraft.wire import feature_levels, rights, tokens
 
-ApiObjectType: TypeAlias = common_pb2.ObjectType.ValueType
+type ApiObjectType = common_pb2.ObjectType.ValueType
 
 TYPES_BY_KIND: dict[changes.ObjectKind, ApiObjectType] = {
     record_pb2.OBJECT_KIND_ACCOUNT: common_pb2.OBJECT_TYPE_ACCOUNT,

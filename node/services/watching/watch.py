@@ -123,7 +123,7 @@ class WatchHandler:
 
     async def Watch(
         self, requests: AsyncIterator[pb.WatchRequest], call: HandlerCall
-    ) -> AsyncGenerator[pb.WatchResponse, None]:
+    ) -> AsyncGenerator[pb.WatchResponse]:
         """Stream changes of the subscribed accounts until the client closes its side.
 
         Raises SHUTTING_DOWN when this node stops, and UNAVAILABLE when it is isolated.
@@ -403,7 +403,7 @@ class _AccountWatchStream:
             return await read_levels.read_account(account_id, with_min_state(options, since), call)
         try:
             return await read_levels.read_account(account_id, options, call)
-        except (errors.AccountNotFoundError, MailstoreError):
+        except errors.AccountNotFoundError, MailstoreError:
             # This replica may not have applied the creation of the account yet.
             options.consistency = common_pb2.CONSISTENCY_LINEARIZABLE
             return await read_levels.read_account(account_id, options, call)

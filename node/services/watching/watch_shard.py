@@ -113,7 +113,7 @@ class WatchShardHandler:
         call: HandlerCall,
         *,
         include_documents: bool,
-    ) -> AsyncGenerator[pb.WatchShardResponse, None]:
+    ) -> AsyncGenerator[pb.WatchShardResponse]:
         view, last_sent_s = replica.view, call.node.now_s()
         sent = _SentStates()
         while True:
@@ -279,7 +279,7 @@ def _get_order(feed_change: changes_shard.ShardFeedChange) -> tokens.StateToken:
 
 async def _iterate_accounts(
     replica: Replica, changed_accounts: _ChangedAccounts, slots: range, since: _ShardCursor
-) -> AsyncGenerator[str, None]:
+) -> AsyncGenerator[str]:
     names, after = changed_accounts.take(), ""
     if names is not None:
         for name in names:
@@ -322,7 +322,7 @@ def _parse_cursor(
         suffix = position[_CURSOR.size :]
         (end_slot,) = _END_SLOT.unpack(suffix[: _END_SLOT.size] or _END_SLOT.pack(SLOTS))
         (rewinds,) = _REWINDS.unpack(suffix[_END_SLOT.size : _CLUSTER_OFFSET] or _REWINDS.pack(0))
-    except (errors.BadPageTokenError, struct.error):
+    except errors.BadPageTokenError, struct.error:
         raise validate.bad_field_error(
             "cursor", "must be a cursor from a WatchShard response for this shard"
         ) from None

@@ -123,8 +123,9 @@ def _build_retries(
     if any(each.name.startswith(submissions.PREFIX) for each in command.append.document_changes):
         return  # Deleting an account does not undo the sending of its mail.
     is_delivery = reply.HasField("deliver")
-    recipient_replies: Sequence[command_pb2.RecipientReply | command_pb2.Reply]
-    recipient_replies = reply.deliver.recipients[:] if is_delivery else [reply]
+    recipient_replies: Sequence[command_pb2.RecipientReply | command_pb2.Reply] = [reply]
+    if is_delivery:
+        recipient_replies = reply.deliver.recipients[:]
     for index, recipient_reply in enumerate(recipient_replies):
         if not recipient_reply.HasField("refusal"):
             continue

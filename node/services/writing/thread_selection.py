@@ -15,7 +15,6 @@ from collections.abc import Callable
 from copy import copy
 from dataclasses import replace
 from functools import partial
-from typing import TypeVar
 
 from mailraft.internal.v1 import command_pb2
 from mailraft.node.mailstore.accounts.account_change import account_key_prefix
@@ -43,16 +42,14 @@ _STAYING_ROLES = (
     common_pb2.MAILBOX_ROLE_JUNK,
 )
 
-_Action = TypeVar("_Action", command_pb2.ModifyKeywords, command_pb2.MoveMessages)
 
-
-async def resolve(
+async def resolve[Action: (command_pb2.ModifyKeywords, command_pb2.MoveMessages)](
     runner: QueryRunner,
     request: pb.ModifyKeywordsRequest | pb.MoveMessagesRequest,
-    action: _Action,
-    select: Callable[[common_pb2.ThreadSelector, _Action, QueryTurn], Steps[_Action]],
+    action: Action,
+    select: Callable[[common_pb2.ThreadSelector, Action, QueryTurn], Steps[Action]],
     call: HandlerCall,
-) -> _Action:
+) -> Action:
     """Return a copy of an action with the messages of the request's thread that `select` adds."""
     feature_levels.require(feature_levels.THREAD_WRITES, call.node.cluster.feature_level)
     account_id = request.account_id

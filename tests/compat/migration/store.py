@@ -48,7 +48,7 @@ def compare(
     print(f"{label}: {len(expected)} messages, {len(wrong)} differences")
     for key in wrong[:5]:
         pair = [each.get(key, ComparedMessage(b"", 0, frozenset())) for each in (actual, expected)]
-        same = takewhile(bool, map(int.__eq__, pair[0].raw, pair[1].raw))
+        same = takewhile(bool, map(int.__eq__, pair[0].raw, pair[1].raw, strict=False))
         offset = max(0, sum(same) - 40)
         print(
             key, *(each._replace(raw=each.raw[offset : offset + 100]) for each in pair), sep="\n  "

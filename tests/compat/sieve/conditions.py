@@ -254,7 +254,7 @@ class ConditionGenerator:
         try:
             text = self._sample.get_values(name)[0].rpartition(";")[2]
             value = email.utils.parsedate_to_datetime(text).strftime(_DATE_FORMATS[part])
-        except (IndexError, ValueError, OverflowError):
+        except IndexError, ValueError, OverflowError:
             value = "2002"
         zone = rng.choice(("", ":originalzone", ":originalzone", ':zone "-0930"', ':zone "+0000"'))
         tags, keys = self.generate_match(value)

@@ -28,7 +28,7 @@ def has_invalid_text(_name: str, value: bytes) -> bool:
             if charset is None or re.search(r"\s", word):
                 return True
             text += data.decode(charset)
-    except (ValueError, LookupError, email.errors.MessageError):
+    except ValueError, LookupError, email.errors.MessageError:
         return True
     return bool(re.search("[\0-\x08\n-\x1f\x80-\x9f]", text))
 
@@ -61,7 +61,7 @@ def has_invalid_body_text(sample: Sample, is_raw: bool) -> bool:
             )
             for part in texts
         )
-    except (ValueError, LookupError):
+    except ValueError, LookupError:
         return True
 
 

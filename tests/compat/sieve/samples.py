@@ -104,7 +104,7 @@ def _decode_field(value: str) -> str:
     if "=?" in value:
         try:
             value = str(email.header.make_header(email.header.decode_header(value)))
-        except (ValueError, LookupError, email.errors.MessageError):
+        except ValueError, LookupError, email.errors.MessageError:
             return _clean(value)
     return _clean(value)
 
@@ -112,7 +112,7 @@ def _decode_field(value: str) -> str:
 def _decode(data: bytes, charset: str | None) -> str:
     try:
         return data.decode(charset or "utf-8", "replace")
-    except (LookupError, ValueError):
+    except LookupError, ValueError:
         return data.decode("utf-8", "replace")
 
 

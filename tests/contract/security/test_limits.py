@@ -279,7 +279,7 @@ async def test_slow_upload_times_out(
         while not call.done() and sent < 100:
             try:
                 await call.write(chunk.SerializeToString())
-            except (grpc.aio.AioRpcError, asyncio.InvalidStateError):
+            except grpc.aio.AioRpcError, asyncio.InvalidStateError:
                 break
             sent += 1
             # grpc.aio hides a status that arrives during a write, so pause longer than the drain.
@@ -376,7 +376,7 @@ async def exchange_frames(
         async with asyncio.timeout(within_s):
             while more := await reader.read(65536):
                 received += more
-    except (TimeoutError, OSError):
+    except TimeoutError, OSError:
         pass
     writer.transport.abort()
     return list(parse_frames(received))

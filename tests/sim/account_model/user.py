@@ -88,7 +88,7 @@ class User:
                 self._ids = {path: key for key, path in paths.split_paths(listed).items()}
                 assert self._ids.keys() == self.model.mailboxes.keys(), f"{self._name}: {self._ids}"
                 return await getattr(self, f"_{kind}")(*arguments)
-            except (errors.AccountNotFoundError, errors.OverloadedError, AddressMovingError):
+            except errors.AccountNotFoundError, errors.OverloadedError, AddressMovingError:
                 await asyncio.sleep(RETRY_PAUSE_S)
             except errors.OverQuotaError:
                 assert self._is_full(), "the quota refused a message although it is not reached"

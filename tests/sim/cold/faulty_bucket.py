@@ -7,14 +7,12 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
 from random import Random
-from typing import Final, TypeVar
+from typing import Final
 
 from tests.support.memory_bucket import MemoryBucket
 
 from mailraft.node.mailstore.cold import names
 from mailraft.objects.s3 import BucketError, BucketUnavailableError, StoredObject
-
-T = TypeVar("T")
 
 TIMEOUT: Final = "time-outs"
 LOST_RESPONSE: Final = "lost responses"
@@ -103,7 +101,7 @@ class FaultyBucket:
             return data[:at]
         return data[:at] + bytes([data[at] ^ 1]) + data[at + 1 :]
 
-    def _upload(self, name: str, data: bytes, store: Callable[[bytes], T]) -> T | None:
+    def _upload[T](self, name: str, data: bytes, store: Callable[[bytes], T]) -> T | None:
         fault = self._draw_fault(_UPLOAD_FAULTS)
         if fault == DROPPED_UPLOAD:
             return None
@@ -119,7 +117,7 @@ class FaultyBucket:
             self.recreated.add(name)
         upload()
 
-    def _write(self, fault: str, write: Callable[[], T]) -> T:
+    def _write[T](self, fault: str, write: Callable[[], T]) -> T:
         if fault in (DELAYED, DUPLICATED):
             self.in_flight.append(write)
         if fault != DELAYED:

@@ -109,7 +109,7 @@ def read_positions(storage: SimulatedColdStorage, name: str) -> Collection[Posit
     """Return the positions of the bodies in a pack, or none if it is missing or damaged."""
     try:
         content = pack.open_pack(storage.keys, name, storage.bucket.objects.get(name, b""))
-    except (pack.PackDamagedError, UnknownKeyError):
+    except pack.PackDamagedError, UnknownKeyError:
         return ()
     return [(entry.log_index, entry.ordinal) for entry, _ in content]
 

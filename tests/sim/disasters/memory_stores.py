@@ -54,7 +54,7 @@ class DirectoryMemoryBackend(MemoryBackend):
             (path / "IDENTITY").write_text(number)
 
 
-async def _read(database: Path, *selection: str) -> AsyncGenerator[tuple[int, bytes], None]:
+async def _read(database: Path, *selection: str) -> AsyncGenerator[tuple[int, bytes]]:
     """Read a quarantined store as the repair code does, but without starting a subprocess."""
     frames: list[tuple[int, bytes]] = []
 

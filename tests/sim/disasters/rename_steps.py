@@ -69,7 +69,7 @@ async def _run_rename(history: DisasterHistory, old: str, new: str) -> None:
     """Rename an account. If a fault of the bucket stops the command, end it, and repeat that."""
     try:
         await rename_account(history.client, old, new)
-    except (errors.BlobCorruptError, errors.ColdStorageUnavailableError):
+    except errors.BlobCorruptError, errors.ColdStorageUnavailableError:
         has_lost_packs = history.put_back_lost_packs()
         if not has_lost_packs and not history.backups.count_bucket_faults():
             raise

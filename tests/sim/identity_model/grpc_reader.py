@@ -117,7 +117,7 @@ class GrpcReader:
             download = self._client.download(name, "", blob_id=blob_id)
             try:
                 raw = b"".join([chunk async for chunk in download])
-            except (errors.AccountNotFoundError, errors.BlobNotFoundError):
+            except errors.AccountNotFoundError, errors.BlobNotFoundError:
                 self._registry.counts["IDs refused"] += 1
             else:
                 self._record("gRPC blob ID", blob_id, read_subject(raw))

@@ -49,7 +49,7 @@ def test_a_history_finds_the_mutant(name):
     def fails(seed):
         try:
             run_history(seed, loses_commit=name == LOST_COMMIT)
-        except (ExceptionGroup, TimeoutError):
+        except ExceptionGroup, TimeoutError:
             return True
         return False
 

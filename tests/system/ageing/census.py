@@ -48,7 +48,7 @@ def freeze(process: AgedProcess) -> Iterator[None]:
 def _is_running(pid: int, thread: int) -> bool:
     try:
         status = Path(f"/proc/{pid}/task/{thread}/stat").read_text()
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         return False
     return status.rpartition(") ")[2][0] in "RSD"
 

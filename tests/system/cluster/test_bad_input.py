@@ -9,7 +9,6 @@ import asyncio
 import hashlib
 import itertools
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
-from typing import TypeVar
 
 import grpc
 import pytest
@@ -56,7 +55,6 @@ OTHER_MESSAGE = b"Subject: another\r\n\r\nbody\r\n"
 RECIPIENTS = 10_000
 _REDIRECT_REASONS = (error_pb2.ERROR_REASON_NOT_LEADER, error_pb2.ERROR_REASON_NO_LEADER)
 
-Reply = TypeVar("Reply")
 StubCall = Callable[[ProcessStubs], Awaitable[object]]
 
 
@@ -100,7 +98,9 @@ class ShardFixture:
             )
         return unused_name
 
-    async def send(self, via: Via, call: Callable[[ProcessStubs], Awaitable[Reply]]) -> Reply:
+    async def send[Reply](
+        self, via: Via, call: Callable[[ProcessStubs], Awaitable[Reply]]
+    ) -> Reply:
         return await self.endpoints.send(via, SHARD, call)
 
     async def assert_rejected(

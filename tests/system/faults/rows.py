@@ -45,7 +45,7 @@ def format_table() -> list[str]:
     """Return the summary rows as aligned lines of text."""
     lines = [HEADER, *ROWS]
     widths = [max(len(line[column]) for line in lines) for column in range(len(HEADER))]
-    return ["  ".join(map(str.ljust, line, widths)).rstrip() for line in lines]
+    return ["  ".join(map(str.ljust, line, widths, strict=True)).rstrip() for line in lines]
 
 
 def print_table(reporter: pytest.TerminalReporter) -> None:

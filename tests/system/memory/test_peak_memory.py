@@ -88,7 +88,7 @@ class LargeMailLoad:
                 await self.client.search_messages("reader", only)
                 await self.client.search_messages(random.choice(self.accounts), only)
                 self.counts["reads"] += 3
-            except (errors.OverloadedError, errors.UnavailableError, errors.DeadlineExceededError):
+            except errors.OverloadedError, errors.UnavailableError, errors.DeadlineExceededError:
                 self.counts["failed reads"] += 1
             await asyncio.sleep(READ_PAUSE_S)
 

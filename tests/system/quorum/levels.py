@@ -100,7 +100,7 @@ async def wait_until_level_met(mail: AsyncClient, args: Any) -> None:
         while True:
             try:
                 await assert_committed(mail, args)
-            except (errors.QuorumUnavailableError, LevelNotMetError):
+            except errors.QuorumUnavailableError, LevelNotMetError:
                 await asyncio.sleep(0.1)
             else:
                 return

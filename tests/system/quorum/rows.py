@@ -28,4 +28,4 @@ def format_table() -> list[str]:
     totals = ("all", "", *(str(_totals[level]) for level in LEVELS), "")
     lines = [HEADER, *ROWS, totals]
     widths = [max(len(line[column]) for line in lines) for column in range(len(HEADER))]
-    return ["  ".join(map(str.ljust, line, widths)).rstrip() for line in lines]
+    return ["  ".join(map(str.ljust, line, widths, strict=True)).rstrip() for line in lines]

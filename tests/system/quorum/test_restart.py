@@ -64,7 +64,7 @@ async def highest_met(cluster: ProxiedCluster) -> Mapping[int, int]:
         for args in (*QUORUM, *STRONGER):
             try:
                 served = (await write(mail, **args, deadline_s=1.0)).served
-            except (errors.QuorumUnavailableError, LevelNotMetError):
+            except errors.QuorumUnavailableError, LevelNotMetError:
                 continue
             assert served.level_met == common_pb2.LEVEL_MET_YES
             required = VOTERS if args in STRONGER else 2

@@ -126,6 +126,8 @@ def test_a_restore_leaves_the_more_lenient_rule(defaults):
     for saved, current in product(states, states):
         restored = Mailbox(role=saved.role, retention=saved.retention)
         notes = withhold_expiry(restored, current, defaults)
-        assert get_limits(restored) == tuple(map(max, get_limits(saved), get_limits(current)))
+        assert get_limits(restored) == tuple(
+            map(max, get_limits(saved), get_limits(current), strict=True)
+        )
         assert bool(notes) == (get_limits(restored) != get_limits(saved))
         assert restored.retention.ignore_default >= current.retention.ignore_default

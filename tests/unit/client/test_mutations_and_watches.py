@@ -321,7 +321,7 @@ async def test_the_blocking_client_watches_accounts() -> None:
 
 
 async def _read_until(
-    stream: AsyncGenerator[change_pb2.WatchShardResponse, None], wanted: str
+    stream: AsyncGenerator[change_pb2.WatchShardResponse], wanted: str
 ) -> tuple[str, set[str]]:
     """Read a shard watch until the id `wanted` has arrived, and return the cursor and all ids
     seen.

@@ -30,7 +30,7 @@ def _validate_time_zone(name: str) -> str:
     try:
         if name != "UTC":  # The default must work on a host without a time zone database.
             ZoneInfo(name)
-    except (KeyError, ValueError, OSError):
+    except KeyError, ValueError, OSError:
         raise ValueError("must be the name of a time zone, such as Europe/Berlin") from None
     return name
 

@@ -31,7 +31,7 @@ def test_the_slots_of_different_hosts_are_apart() -> None:
     cluster_map = _make_map(1, 1, 2, 3)
     for first, second in itertools.product(range(0, 40, 3), repeat=2):
         for pair in ((1, 3), (2, 4), (3, 4)):
-            slots = map(quorum.find_slot, [cluster_map] * 2, pair, (first, second))
+            slots = map(quorum.find_slot, [cluster_map] * 2, pair, (first, second), strict=True)
             (start, end), (next_start, _) = sorted(slots)
             assert min(first, second) <= start < end <= next_start - quorum.GUARD_S
 

@@ -127,7 +127,7 @@ class SplitHistory:
                 await objects.delete(side, await objects.find_unknown_packs(side), "swept")
         except FencedError as error:
             raise AssertionError("a shard is fenced by another side") from error
-        except (BucketUnavailableError, ColdStepError, claims.SharedPacksError):
+        except BucketUnavailableError, ColdStepError, claims.SharedPacksError:
             pass
         assert not side.is_shared, "a shard takes another side for a copy of the cluster"
         for view in (*(each.view for each in self.sides), *self.lagging.values()):

@@ -68,7 +68,7 @@ def test_a_pinned_view_shows_nothing_that_is_written_later(
     """A pinned view ignores later writes in gets and in scans, even when they are interleaved."""
     monkeypatch.setattr(view, "SCAN_BATCH_ROWS", 3)
     rows = {key: b"then" + key for key in sorted(ROWS)[1:-1]}
-    machine.store.write([append(command(2)), apply(2, *map(Put, rows, rows.values()))])
+    machine.store.write([append(command(2)), apply(2, *map(Put, rows, rows.values(), strict=True))])
     pinned = machine.store.view(GROUP).pin()
     later = DeleteRange(min(ROWS), max(ROWS)), *(Put(key, b"now") for key in ROWS[::2])
     machine.store.write([append(command(3)), apply(3, *later)])

@@ -11,7 +11,6 @@ import random
 import time
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import suppress
-from typing import TypeVar
 
 import pytest
 
@@ -28,8 +27,6 @@ from mailraft.node.services.base import HandlerCall
 from mailraft.v1 import cluster_pb2, error_pb2
 from mailraft.v1.message_service_pb2 import ExpungedSince
 from one_node import DEADLINE_S, OneNode
-
-T = TypeVar("T")
 
 STEP = 3
 ALL_TIME = ExpungedSince(from_ms=0)
@@ -302,7 +299,7 @@ def test_a_call_that_runs_out_of_time_is_retryable(node: OneNode, monkeypatch) -
         await run_step(*arguments)
         raise TimeoutError
 
-    async def retry(attempt: Callable[[], Awaitable[T]]) -> tuple[int, T]:
+    async def retry[T](attempt: Callable[[], Awaitable[T]]) -> tuple[int, T]:
         for count in range(20):
             with suppress(errors.DeadlineExceededError):
                 return count, await attempt()

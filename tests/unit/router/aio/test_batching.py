@@ -453,7 +453,9 @@ async def test_an_unmet_ack_level_is_reported_before_each_deadline() -> None:
             return served
 
         times_s = [4.0] * 6 + [1.0, 1.0] + [2.0] * 4
-        outcomes = await asyncio.gather(*map(deliver, range(12), times_s), *map(change, times_s))
+        outcomes = await asyncio.gather(
+            *map(deliver, range(12), times_s, strict=True), *map(change, times_s)
+        )
         # A late response would be an error, and each of the three timeouts has its own batch.
         assert [served.level_met for served in outcomes] == [common_pb2.LEVEL_MET_NO] * 24
         assert sorted(batch_sizes) == [2, 2, 4, 4, 6, 6]

@@ -16,7 +16,7 @@ from mailraft.router.core.subscriptions import Subscriptions
 from mailraft.v1 import change_pb2, cluster_pb2, error_pb2
 from mailraft.wire import credentials
 
-Events = AsyncGenerator[change_pb2.WatchResponse, None]
+Events = AsyncGenerator[change_pb2.WatchResponse]
 
 
 def subscribe(account_id: str) -> change_pb2.WatchRequest:
@@ -68,7 +68,7 @@ async def test_blocking_watches_share_a_stream_and_do_not_block_calls() -> None:
     def scenario(cluster: FakeCluster) -> None:
         accounts = [cluster.find_account_in(0, number) for number in range(5)]
         with Client(cluster.nodes[1].address, insecure=True) as mail:
-            events: list[Generator[change_pb2.WatchResponse, None, None]]
+            events: list[Generator[change_pb2.WatchResponse]]
             events = [mail.watch([account]) for account in accounts]
             assert [next(each).account_id for each in events] == accounts
             assert mail.deliver(b"Subject: x\r\n\r\n", to=accounts[:1]).recipients

@@ -8,7 +8,7 @@ import uuid
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
-from typing import Any, TypeVar
+from typing import Any
 from unittest.mock import AsyncMock
 
 import grpc
@@ -25,10 +25,9 @@ from mailraft.wire.credentials import Insecure
 from waiting import wait_until
 
 LOCAL = common_pb2.CONSISTENCY_LOCAL
-Result = TypeVar("Result")
 
 
-async def run_with_dispatcher(
+async def run_with_dispatcher[Result](
     cluster: FakeCluster, work: Callable[[BlockingDispatcher], Result], *, zone: str = ""
 ) -> Result:
     """Run `work` in a thread with a new blocking dispatcher, and return its result."""
