@@ -27,7 +27,7 @@ class BudgetedLruCache[Key, Value](cachetools.LRUCache[Key, Value]):
 
     __hash__ = object.__hash__  # The budget uses the cache as a key.
 
-    def __init__[Value](
+    def __init__(
         self,
         name: str,
         entries_max: int,
