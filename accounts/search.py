@@ -48,7 +48,8 @@ TIMEOUT_MESSAGE: Final = (
 )
 
 type Kinds = "Collection[account_pb2.NameKind.ValueType]"
-type AccountOrder = Literal["name", "size", "fullness"]
+# The `type` statement would make this a named schema of the OpenAPI document.
+AccountOrder = Literal["name", "size", "fullness"]
 _USAGE_ORDERS: Final = {
     "name": account_pb2.USAGE_ORDER_UNSPECIFIED,
     "size": account_pb2.USAGE_ORDER_BYTES,

@@ -1,4 +1,4 @@
-"""The generation of request ids as UUIDv7 (RFC 9562, section 5.7), which Python 3.11 lacks."""
+"""The generation and derivation of request ids, which are UUIDv7 (RFC 9562, section 5.7)."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
 """Tests for files and lists directories, without taking an unreadable path for a missing one.
 
-`os.path.exists` and `Path.glob` ignore a denied permission, and from Python 3.14 `Path.exists` and
+`os.path.exists` and `Path.glob` ignore a denied permission, and `Path.exists` and
 its siblings ignore every error. These functions raise OSError if they cannot tell.
 """
 

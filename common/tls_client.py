@@ -12,9 +12,7 @@ def create_client_context(ca_file: Path | str | None = None) -> ssl.SSLContext:
     Raises OSError if the file cannot be loaded.
     """
     context = ssl.create_default_context(cafile=ca_file)
-    # From Python 3.13, the default rejects a CA without the keyUsage extension, which is what
-    # `openssl req -x509` creates. Postfix, Dovecot and gRPC accept such a CA.
+    # The default rejects a CA without the keyUsage extension, which is what `openssl req -x509`
+    # creates. Postfix, Dovecot and gRPC accept such a CA.
     context.verify_flags &= ~ssl.VERIFY_X509_STRICT
-    # As in gRPC and from Python 3.13, an intermediate CA can be trusted without its root.
-    context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
     return context

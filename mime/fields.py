@@ -46,8 +46,6 @@ _LAST_LINE_END = re.compile(_LINE_END + _NO_FIELD.pattern)
 _LAST_LINE_FEED = re.compile(rb"\n" + _NO_FIELD.pattern)
 _BARE_CR = re.compile(rb"\r[^\n]")
 
-# Groups are not repeated possessively, because Python before 3.11.5 includes the last, failed
-# repetition in the match.
 _PARAMETER = re.compile(
     r"(?:;|(?<=\")\s)\s*+([^\s=;\"]++)\s*+=\s*+(?:\"([^\"\\]*+(?:\\.[^\"\\]*+)*)\"?|([^;]*+))",
     re.DOTALL,

@@ -12,8 +12,7 @@ from typing import Final, NamedTuple
 from mailraft.sieve.errors import LimitExceededError, Position, ScriptError, quote
 from mailraft.sieve.limits import IDENTIFIER_MAX_CHARS, NUMBER_MAX
 
-# No input causes backtracking. This package repeats a group with (?>(?:...)*), because in Python
-# 3.11.2 the possessive form (?:...)*+ can consume part of an iteration that fails.
+# No input causes backtracking.
 _IGNORED: Final = re.compile(r"(?>(?:[ \t\n]++|\#[^\n]*+|/\*.*?\*/)*)", re.DOTALL)
 _TOKEN: Final = re.compile(
     r"""(?P<punctuation>[\[\](){},;])

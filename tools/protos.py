@@ -120,7 +120,6 @@ def compile_last_release(directory: Path) -> tuple[str, Path | None]:
     if archive.returncode != 0:
         reason = archive.stderr.decode().strip()
         raise SystemExit(f"cannot read release {release.version} from git: {reason}")
-    # The tarfile module has a safe extraction filter only from Python 3.11.4.
     subprocess.run(["tar", "-x", "-C", str(directory)], input=archive.stdout, check=True)
     return release.version, compile_descriptors(directory / "proto", directory / "before.binpb")
 

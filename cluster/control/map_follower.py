@@ -183,7 +183,6 @@ class MapFollower:
                 # The nodes that a forced recovery has abandoned must not keep watching each other.
                 if meta.is_leaderless:
                     timeout_s = leaderless_end_s - time.monotonic()
-                # Not wait_for, which may swallow a cancellation in Python 3.11.
                 async with asyncio.timeout(timeout_s):
                     update = await anext(updates, None)
                 if update is None:

@@ -1,16 +1,16 @@
 // Builds the stubs from the files that `mailraft protos api` writes.
+import { randomUUIDv7 } from "node:crypto";
 import { readdirSync, readFileSync } from "node:fs";
 import { promisify } from "node:util";
 import grpc from "@grpc/grpc-js";
 import { loadSync } from "@grpc/proto-loader";
-import { v7 } from "uuid";
 
 const files = readdirSync("api/mailraft/v1").map((name) => `mailraft/v1/${name}`);
 const definition = loadSync(files, { includeDirs: ["api"], defaults: true, enums: String, longs: String });
 const services = grpc.loadPackageDefinition(definition).mailraft.v1;
 
 // Every write has an ID, so that it takes effect once however often it is sent.
-export const newRequestId = () => v7(undefined, Buffer.alloc(16));
+export const newRequestId = () => Buffer.from(randomUUIDv7().replaceAll("-", ""), "hex");
 
 // Returns the methods of all services. Unary methods return a promise, and the others a stream.
 export function connect(target, certs, name = "client") {

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from contextlib import suppress
 from typing import Final, cast
 
 from aiohttp import web
@@ -86,6 +85,4 @@ class TimedHttpConnection(web.RequestHandler):
     def abort(self) -> None:
         """Close the connection without waiting for the client."""
         if self._open_transport is not None:
-            # Python 3.11 raises this error if a TLS transport has been closed twice.
-            with suppress(AttributeError):
-                self._open_transport.abort()
+            self._open_transport.abort()

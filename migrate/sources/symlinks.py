@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import errno
-import os
 from pathlib import Path
 
 from mailraft.common.file_status import exists, is_symlink
@@ -14,8 +13,7 @@ DANGLING = "is a symbolic link whose target is missing"
 
 def escapes_directory(directory: Path, path: Path) -> bool:
     """Return whether a path resolves, through symbolic links, to a location outside a directory."""
-    # Before Python 3.13, Path.resolve() raises RuntimeError for a loop of links.
-    return not Path(os.path.realpath(path)).is_relative_to(directory.resolve())
+    return not path.resolve().is_relative_to(directory.resolve())
 
 
 def is_absent(path: Path) -> bool:

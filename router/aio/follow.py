@@ -34,7 +34,6 @@ async def _watch_random_node(nodes: AsyncClusterView) -> None:
     try:
         while True:
             limit_s = heartbeats.get_silence_limit_s(nodes.table.topology.feature_level)
-            # asyncio.wait_for is avoided because it can lose a cancellation in Python 3.11.
             async with asyncio.timeout(limit_s):
                 update = await anext(updates, None)
             if update is None:

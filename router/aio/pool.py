@@ -241,7 +241,6 @@ class NodeConnection:
             self._connecting.add_done_callback(self._on_connect_done)
         limit_s = CONNECT_TIMEOUT_S if timeout_s is None else min(timeout_s, CONNECT_TIMEOUT_S)
         try:
-            # asyncio.wait_for is avoided because it can lose a cancellation in Python 3.11.
             async with asyncio.timeout(limit_s):
                 await asyncio.shield(self._connecting)
         except TimeoutError:

@@ -107,7 +107,6 @@ class _ReplayBuffer:
             self._position += 1
             return self._buffered[self._position - 1]
         try:
-            # asyncio.wait_for is avoided because it can lose a cancellation in Python 3.11.
             async with asyncio.timeout(CHUNK_TIMEOUT_S):
                 chunk = await anext(self._chunks)
         except StopAsyncIteration:

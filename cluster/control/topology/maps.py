@@ -163,7 +163,6 @@ class ClusterMaps:
         if self._map.epoch > epoch:
             return
         try:
-            # In Python 3.11, wait_for loses a cancellation that coincides with a new map.
             async with asyncio.timeout(timeout_s):
                 await self._changed.wait()
         except TimeoutError:

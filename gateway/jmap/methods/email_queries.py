@@ -52,7 +52,6 @@ _TEXT_CONDITIONS: Final = {
 _OPERATORS: Final = {"AND": "all_of", "OR": "any_of", "NOT": "none_of"}
 _EVERYTHING: Final = MessageFilter(size_min_bytes=0)
 _NOTHING: Final = MessageFilter(size_below_bytes=0)
-# The group is not repeated possessively, because Python before 3.11.5 then matches no phrase.
 _TERM: Final = re.compile(r"""(["'])((?:\\.|(?!\1)[^\\])*)\1|\S+""")
 _PHRASE_SYNTAX: Final = re.compile(r"\\(.)|(?<=[^\s*])\*(?= )")
 _MAILBOX_ID: Final = re.compile(r"F[1-9a-v][0-9a-v]{0,5}")

@@ -162,7 +162,7 @@ class SubscriptionRunner:
 
 
 async def _cancel_all(tasks: set[asyncio.Task[None]]) -> None:
-    # Python 3.11 can lose a cancellation that coincides with the end of a timed wait.
+    # The cleanup of a task can wait for the cluster, so it is cancelled too.
     while tasks:
         for task in tasks:
             task.cancel()

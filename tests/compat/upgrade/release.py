@@ -55,7 +55,6 @@ def _unpack(commit: str, directory: Path) -> None:
     archive = subprocess.run(
         ["git", "-C", str(ROOT), "archive", commit], capture_output=True, check=True
     )
-    # Use tar, because tarfile has a safe extraction filter only since Python 3.11.4.
     subprocess.run(["tar", "-x", "-C", str(directory)], input=archive.stdout, check=True)
 
 

@@ -1,8 +1,7 @@
 """A cancellation that coincides with a new cluster map is not lost, so a node always stops.
 
-In Python 3.11, `asyncio.wait_for` discards a cancellation that arrives in the same event loop
-iteration as the awaited result. The tasks that follow the cluster map wait in endless loops, and
-shutdown waits for those tasks, so one lost cancellation would block shutdown forever.
+The tasks that follow the cluster map wait in endless loops, and shutdown waits for those tasks, so
+one lost cancellation would block shutdown forever.
 """
 
 from __future__ import annotations

@@ -77,8 +77,6 @@ _PRODUCT = Path(sys.modules[MethodAdmission.__module__].__file__).parents[2]
 _PACKAGES = tuple(
     f"{each.parent}/" for each in _PRODUCT.glob("*/__init__.py") if each.parent.name != "tests"
 )
-# From Python 3.12 on, comprehensions have no frames of their own.
-_INLINED = frozenset({"<listcomp>", "<dictcomp>", "<setcomp>"})
 
 
 class Operations:
@@ -208,9 +206,7 @@ async def measure_round(operations, name):
     finally:
         sys.setprofile(None)
     python_calls = sum(
-        number
-        for code, number in calls.items()
-        if code.co_filename.startswith(_PACKAGES) and code.co_name not in _INLINED
+        number for code, number in calls.items() if code.co_filename.startswith(_PACKAGES)
     )
     entries = await operations.count_log_entries() - entries_before
     return Cost(python_calls, calls[MethodAdmission.open.__code__], entries)
