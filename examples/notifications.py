@@ -147,5 +147,8 @@ if __name__ == "__main__":
     parser.add_argument("--certs", type=Path, default=".mailraft/certs", help="a directory")
     parser.add_argument("--name", default="client", help="the name of the certificate")
     parsed = parser.parse_args()
-    with suppress(KeyboardInterrupt), closing(sqlite3.connect(parsed.database, 60)) as database:
+    with (
+        suppress(KeyboardInterrupt),
+        closing(sqlite3.connect(parsed.database, timeout=60)) as database,
+    ):
         asyncio.run(serve(parsed, database))

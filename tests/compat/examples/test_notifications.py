@@ -140,7 +140,7 @@ async def site(tmp_path: Path) -> AsyncIterator[NotificationSite]:
             await mail.create_account(ACCOUNT)
             await set_limits(mail, ACCOUNT, {"per_hour": 2 * MAILS, "per_day": 2 * MAILS})
         path = tmp_path / "notifications.db"
-        db = stack.enter_context(closing(sqlite3.connect(path, DEADLINE_S)))
+        db = stack.enter_context(closing(sqlite3.connect(path, timeout=DEADLINE_S)))
         yield NotificationSite(cluster, postfix, bounces, path, db)
 
 
