@@ -25,6 +25,11 @@ class InstalledRelease:
     version: str
     python: Path
 
+    @property
+    def directory(self) -> Path:
+        """The files of the release's commit."""
+        return self.python.parents[2]
+
 
 def install_release(version: str = "") -> InstalledRelease:
     """Return a release, by default the last one, installing it first if necessary."""

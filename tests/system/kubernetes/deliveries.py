@@ -4,7 +4,7 @@ import time
 from functools import partial
 from pathlib import Path
 
-from tests.system.kubernetes.network import DOMAIN
+from tests.system.kubernetes.kubelets import DOMAIN
 from tests.system.ledger.traffic import DeliveryLoad, Sender
 
 from mailraft.client import AsyncClient, Receipt
@@ -54,11 +54,11 @@ class Deliveries(DeliveryLoad):
         )
         assert self.acknowledged > acknowledged
 
-    async def audit(self) -> None:
-        """Assert that no call has failed, and each acknowledged body is stored exactly once."""
+    async def audit(self, *, may_have_failed: bool = False) -> None:
+        """Assert that each acknowledged body is stored exactly once, and no call has failed."""
         async with self._connect() as client:
             await self.verify(client)
-        assert not self.failures
+        assert may_have_failed or not self.failures
 
 
 async def _deliver_to_account(client: AsyncClient, raw: bytes, account: str) -> Receipt:

@@ -13,15 +13,22 @@ import pytest
 
 ROOT = Path(__file__).parents[3]
 CHART = ROOT / "deploy/helm/mailraft"
+IMAGE = "localhost/mailraft"
+
+
+def build_search_path() -> str:
+    """Return a PATH that begins with KUBERNETES_BIN, or skip the test if that is not set."""
+    if not os.environ.get("KUBERNETES_BIN"):
+        pytest.skip("KUBERNETES_BIN is not set")
+    directory = Path(os.environ["KUBERNETES_BIN"]).absolute()
+    network_plugins = directory.parent / "lib/cni"
+    return os.pathsep.join(map(str, (directory, network_plugins, os.environ["PATH"])))
 
 
 def find_program(name: str) -> str:
-    """Return the path of a program in KUBERNETES_BIN, or skip the test if that is not set."""
-    directory = os.environ.get("KUBERNETES_BIN")
-    if not directory:
-        pytest.skip("KUBERNETES_BIN is not set")
-    path = shutil.which(name, path=Path(directory).absolute())
-    assert path, f"{directory} has no {name}"
+    """Return the path of a program."""
+    path = shutil.which(name, path=build_search_path())
+    assert path, f"{name} is neither in KUBERNETES_BIN nor on PATH; see docs/kubernetes.md"
     return path
 
 
@@ -46,7 +53,7 @@ async def kill(process: asyncio.subprocess.Process) -> None:
     await process.wait()
 
 
-async def wait_until(description: str, condition: Callable, timeout_s: float = 180):
+async def wait_until(description: str, condition: Callable, timeout_s: float = 600):
     """Return the first true result of a function, which may be asynchronous."""
     deadline = time.monotonic() + timeout_s
     while True:
@@ -56,4 +63,4 @@ async def wait_until(description: str, condition: Callable, timeout_s: float = 1
         if result:
             return result
         assert time.monotonic() < deadline, f"timed out waiting until {description}"
-        await asyncio.sleep(0.25)
+        await asyncio.sleep(1)

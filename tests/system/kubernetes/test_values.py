@@ -1,12 +1,12 @@
 """Renders the chart, and checks the result with the parsers of the product."""
 
 import json
+import re
 import tomllib
 from pathlib import Path
 
 import pytest
 import yaml
-from tests.system.kubernetes.pod_command import build_environment
 from tests.system.kubernetes.programs import CHART, ROOT, find_program, run
 
 from mailraft.cluster.kubernetes.release import list_node_names, parse_release
@@ -64,6 +64,19 @@ def _list_pods(objects: list[dict]) -> list[dict]:
     return [each["template"]["spec"] for each in specs if "template" in each]
 
 
+def _expand_variables(container: dict, pod_name: str) -> dict[str, str]:
+    """Return the variables of a container, as a kubelet computes them."""
+    fields = {"metadata.name": pod_name}
+    variables = {}
+    for each in container["env"]:
+        if "valueFrom" in each:
+            value = fields[each["valueFrom"]["fieldRef"]["fieldPath"]]
+        else:
+            value = re.sub(r"\$\((\w+)\)", lambda match: variables[match[1]], each["value"])
+        variables[each["name"]] = value
+    return variables
+
+
 async def test_settings_reach_the_processes():
     """Each kind of process accepts its file, with large numbers, tables and inherited settings."""
     workloads = await _render_all("StatefulSet", "Deployment")
@@ -105,6 +118,8 @@ async def test_encryption_covers_the_pods_that_write_mail():
             assert policy.trusted_volumes == [Path(variables["TMPDIR"])]
             claim = volume["ephemeral"]["volumeClaimTemplate"]["spec"]
             assert claim["storageClassName"] == "locked"
+            mounts = {each["mountPath"]: each["name"] for each in container["volumeMounts"]}
+            assert mounts["/var/lib/mailraft"] == ("data" if container["name"] == "node" else "tmp")
     assert covered == {"node", "gateway", "grpc-gateway", "web", "backup", "toolbox"}
 
 
@@ -118,10 +133,9 @@ async def test_a_pod_is_the_host_of_its_nodes():
     nodes = []
     port_names = []
     for container in template["spec"]["containers"]:
-        pod = {"metadata": {"name": "mailraft-node-a-0"}, "spec": {"containers": [container]}}
         variables = {
             name.removeprefix(settings.ENV_PREFIX).lower(): value
-            for name, value in build_environment(pod).items()
+            for name, value in _expand_variables(container, "mailraft-node-a-0").items()
             if name.startswith(settings.ENV_PREFIX)
         }
         node = settings.validate(settings.NodeSettings, common | variables, Path("node"))

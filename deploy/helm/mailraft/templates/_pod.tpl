@@ -122,6 +122,10 @@ spec:
       {{- end }}
       volumeMounts:
         - {name: tmp, mountPath: /tmp}
+        {{- if and $needsEncryption (ne $.component "node") }}
+        {{- /* The runtime would give the image's VOLUME a directory on the disk of the worker. */}}
+        - {name: tmp, mountPath: /var/lib/mailraft}
+        {{- end }}
         {{- if $pod.settings }}
         - {name: settings, mountPath: /etc/mailraft/settings, readOnly: true}
         {{- end }}

@@ -85,6 +85,10 @@ spec:
     rules:
       - action: Ignore
         onPodConditions: [{type: DisruptionTarget, status: "True"}]
+  {{- if eq .task "certificates" }}
+  {{- /* This short hook runs first, so an image that cannot be pulled fails here, and not after an hour. */}}
+  activeDeadlineSeconds: 600
+  {{- end }}
   ttlSecondsAfterFinished: 86400
   template: {{- include "mailraft.taskTemplate" . | nindent 4 }}
 {{- end }}
