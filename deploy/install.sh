@@ -2,7 +2,8 @@
 # Installs mailraft into a new virtual environment, with the versions in requirements.lock.
 # Usage: deploy/install.sh DIRECTORY [EXTRA...]
 # The default extras are "node cli". "router cli" omits RocksDB and Raft. PYTHON selects the
-# interpreter. An environment of another Python is built again, with the extras that it had.
+# interpreter (docs/install-by-hand.md#python). An environment of another Python is built again,
+# with the extras that it had.
 #
 # The units run /opt/mailraft, which an upgrade points to another release. It must therefore be a
 # symbolic link: `ln -sfn` on a directory succeeds and leaves the old release in use.
@@ -20,28 +21,9 @@ fail() { echo "error: $*" >&2; exit 2; }
 # After a change of Python, the environment has no package directory for the new version.
 works() {
     "$folder/bin/python" -I -c \
-        'import os, sysconfig, tomllib; os.stat(sysconfig.get_path("purelib"))' 2>/dev/null
+        'import os, sysconfig; os.stat(sysconfig.get_path("purelib"))' 2>/dev/null
 }
-find_interpreter() { "$1" -I -c 'import os, sys; print(os.path.realpath(sys.executable))'; }
-
-python=${PYTHON:-python3}
-if [ -z "${PYTHON:-}" ] && works; then
-    python=$folder/bin/python
-fi
-advice="install a supported version, and select it as in PYTHON=python3.13"
-command -v "$python" >/dev/null ||
-    fail "mailraft needs Python 3.11 or newer, but $python was not found; $advice"
-"$python" -I -c 'import sys; sys.exit(sys.version_info < (3, 11))' ||
-    fail "mailraft needs Python 3.11 or newer, but $python is $("$python" -V 2>&1); $advice"
-"$python" -I -c 'import ensurepip, venv' 2>/dev/null ||
-    fail "$python cannot create virtual environments; on Debian, install the package python3-venv"
-# The command may belong to the very environment that is about to be replaced.
-interpreter=$(find_interpreter "$python")
-python=${interpreter:-$python}
-# Unlike python3.11, this name survives an upgrade of the system, so the program can report that.
-if [ "${python%/*}/python3" -ef "$python" ]; then
-    python=${python%/*}/python3
-fi
+find_interpreter() { "$1" -I -c 'import os, sys; print(os.path.realpath(sys._base_executable))'; }
 
 create_link=
 link=$(dirname "$folder")/mailraft
@@ -51,26 +33,40 @@ fi
 if [ "${folder##*/}" = mailraft ] && [ ! -e "$folder" ]; then
     folder=$link-$(sed -n 's/^version = "\(.*\)"$/\1/p' pyproject.toml)
     create_link=yes
-elif [ "${folder##*/}" != mailraft ] && [ ! -L "$link" ] && [ -f "$link/pyvenv.cfg" ]; then
+fi
+
+. cluster/setup/installer/find_python.sh
+# The units run a program below /opt. Any other environment may use a Python in a home directory.
+case $(realpath -ms "$folder") in
+    /opt/*) users=services ;;
+    *) users=caller ;;
+esac
+current=
+if works; then
+    current=$folder/bin/python
+fi
+python=$(find_python "3.14 or newer" $users "$current" $PYTHON_CANDIDATES python3)
+
+if [ -f "$folder/extras.txt" ]; then
+    set -- $(printf '%s\n' "$@" | sort -u - "$folder/extras.txt")
+fi
+# An unknown extra must be refused before anything is moved or deleted.
+"$python" tools/lock_entries.py --extras "$@" > "$work/runtime.txt"
+if grep -q '^rocksdict==' "$work/runtime.txt"; then
+    # RocksDB, which a storage node needs, has no wheel for a later version.
+    python=$(find_python 3.14 $users "$python" $PYTHON_CANDIDATES)
+fi
+"$python" tools/lock_entries.py setuptools wheel > "$work/build.txt"
+
+if [ ! -L "$link" ] && [ -f "$link/pyvenv.cfg" ]; then
     case ${folder##*/} in mailraft-*)
         mv -T "$link" "$link-previous"
         ln -sT mailraft-previous "$link"
         echo "moved the installed release to $link-previous; $link is now a link to it"
     esac
 fi
-
-if [ -f "$folder/extras.txt" ]; then
-    set -- $(printf '%s\n' "$@" | sort -u - "$folder/extras.txt")
-fi
-# An unknown extra must be refused before anything is deleted.
-"$python" tools/lock_entries.py setuptools wheel > "$work/build.txt"
-"$python" tools/lock_entries.py --extras "$@" > "$work/runtime.txt"
-if grep -q '^rocksdict==' "$work/runtime.txt"; then
-    "$python" -I -c 'import sys; sys.exit(sys.version_info >= (3, 15))' ||
-        fail "a storage node needs Python 3.11 to 3.14, for which RocksDB has wheels; $advice"
-fi
 if [ -f "$folder/pyvenv.cfg" ]; then
-    if ! works || [ "$(find_interpreter "$folder/bin/python")" != "$interpreter" ]; then
+    if ! works || [ "$(find_interpreter "$folder/bin/python")" != "$python" ]; then
         # The venv module would keep the links to the previous interpreter.
         echo "building $folder again, because it belongs to another Python"
         rm -rf "$folder"/bin/python* "$folder"/lib/python*
@@ -87,6 +83,8 @@ pip install --no-deps --force-reinstall "$work"/mailraft-*.whl
 "$folder/bin/python" -I cluster/setup/installer/python_guard.py "$folder/bin/mailraft" "$PWD" \
     deploy/install.sh "$(cd "$folder" && pwd)" "$@"
 printf '%s\n' "$@" > "$folder/extras.txt"
+"$folder/bin/python" -I cluster/setup/installer/native_libraries.py \
+    $(sed -n 's/==.*//p' "$work/runtime.txt")
 "$folder/bin/mailraft" version
 if [ -n "$create_link" ]; then
     ln -sT "${folder##*/}" "$link"

@@ -39,8 +39,8 @@ MARKER_ENVIRONMENT = {
     "platform_machine": "x86_64",
     "platform_python_implementation": "CPython",
     "platform_system": "Linux",
-    "python_full_version": "3.13.0",
-    "python_version": "3.13",
+    "python_full_version": "3.14.0",
+    "python_version": "3.14",
     "sys_platform": "linux",
 }
 COMMON_OMISSIONS = (
@@ -82,7 +82,7 @@ def list_artifacts() -> list[Artifact]:
             extras={*STANDARD_EXTRAS, *EXTRA_BY_SETTING.values()},
             build_tools=BUILD_TOOLS,
             omission="The Debian packages that the installer adds, such as Postfix, are not "
-            "listed. Neither is the setuptools that Python 3.11 puts into a virtual environment.",
+            "listed.",
         ),
         Artifact(
             name="image",

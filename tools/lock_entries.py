@@ -31,7 +31,7 @@ SITE_PACKAGES = ["markdown", "pymdown-extensions", "zensical", "zensical-ui"]
 LDAP_HEADERS = ("Python.h", "ldap.h", "sasl/sasl.h")
 LDAP_NOTICE = (
     "notice: bonsai is not installed, so LDAP logins are unavailable; "
-    "building it needs gcc, python3-dev, libldap2-dev and libsasl2-dev"
+    "building it needs gcc, libldap2-dev, libsasl2-dev and the header files of Python"
 )
 
 

@@ -1,15 +1,15 @@
 """Builds the wheels that a bundle contains, so that a host needs neither a compiler nor PyPI.
 
 The dependencies are those of requirements.lock, and pip verifies their hashes. They are fetched for
-the Python of each supported Debian release. Files that only some versions of Python use are in
-subdirectories such as `wheels/cpython-313`. The LDAP client has no published wheel, so a host with
-another Python than the workstation's receives its source.
+the Python of the hosts, whichever version runs the setup. The LDAP client has no published wheel,
+so its source is kept in `wheels/sources`, for the hosts that cannot use the workstation's build.
 """
 
 from __future__ import annotations
 
 import hashlib
 import json
+import os
 import platform
 import shutil
 import subprocess
@@ -28,20 +28,24 @@ from mailraft.common import file_status, private_files
 
 STEP_TIMEOUT_S = 1_800
 OUTPUT_LINES = 12
-# These are the Pythons of Debian 12, of Debian 13 and of this machine.
-PYTHONS = tuple(sorted({"cpython-311", "cpython-313", sys.implementation.cache_tag}))
-PLATFORM = "\n".join(f"{each} {platform.machine()}" for each in PYTHONS)
+# rocksdict has no wheel for a later version. installer/find_python.sh looks for the same one.
+_HOST_PYTHON = "cpython-314"
+PLATFORM = f"{_HOST_PYTHON} {platform.machine()}"
 _GLIBC_MINOR_MAX = 36  # A wheel must not need a newer glibc than that of Debian 12.
 _TOP_FILES = ("pyproject.toml", "setup.py", "README.md", "LICENSE", "requirements.lock")
 _LOCK_TOOL = "tools/lock_entries.py"
 _WHEEL_SBOM = "deploy/sbom/wheel.cdx.json"
 _GENERATED_SUFFIXES = (".pyc", ".so")
+_SOURCES = "sources"
 _RECORD = "program.json"
 _SBOM = "sbom.cdx.json"
 _BUILD_HINT = (
-    "the build needs access to PyPI and the Debian packages python3-venv and g++; LDAP logins "
-    "also need python3-dev, libldap2-dev and libsasl2-dev"
+    "the build needs access to PyPI and the Debian package g++; LDAP logins also need "
+    "libldap2-dev, libsasl2-dev and the header files of Python"
 )
+# The default commands of conda and pyenv would make the hosts search for shared libraries in the
+# directory of the workstation's Python, which may belong to any user there.
+_LINKER_VARIABLES = {"LDSHARED": "cc -shared", "LDCXXSHARED": "c++ -shared"}
 
 
 @dataclass(frozen=True, slots=True)
@@ -187,17 +191,15 @@ def _build_wheels(work: Path, extras: Sequence[str], wheels: Path) -> None:
     )
     options = ("--no-deps", "--no-build-isolation")
     download = (*pip, "download", *options, "--require-hashes", *_list_platform_options())
-    for tag in PYTHONS:
-        target = ("--python-version", tag.rpartition("-")[2], "--dest", wheels / tag)
-        _run(f"fetch the dependencies for {tag}", *download, *target, "-r", work / "run.txt")
-    for archive in sorted(wheels.glob(f"{sys.implementation.cache_tag}/*.tar.gz")):
+    download += ("--python-version", _HOST_PYTHON.removeprefix("cpython-"))
+    _run("fetch the dependencies", *download, "--dest", wheels, "-r", work / "run.txt")
+    for archive in sorted(wheels.glob("*.tar.gz")):
         output = work / archive.name
         _run(f"build {archive.name}", *pip, "wheel", *options, "--wheel-dir", output, archive)
         [wheel] = output.iterdir()
-        _replace_source(wheels, archive, wheel)
-    for directory in {each.parent for each in wheels.glob("*/*.tar.gz")}:
-        _run("fetch the build tools", *download, "--dest", directory, "-r", work / "build.txt")
-    _merge_common_wheels(wheels)
+        _replace_source(archive, wheel)
+    if file_status.exists(sources := wheels / _SOURCES):
+        _run("fetch the build tools", *download, "--dest", sources, "-r", work / "build.txt")
     _run("build mailraft", *pip, "wheel", *options, "--wheel-dir", wheels, source)
     # ctypes loads the native core, so the wheel does not depend on the version of Python.
     retag = (python, "-m", "wheel", "tags", "--remove", "--python-tag=py3", "--abi-tag=none")
@@ -212,28 +214,24 @@ def _list_platform_options() -> list[str]:
     return [f"--platform={tag}_{platform.machine()}" for tag in (*tags, "manylinux2014")]
 
 
-def _replace_source(wheels: Path, archive: Path, wheel: Path) -> None:
-    """Replace a source archive with its wheel, for each Python that can use the wheel."""
+def _replace_source(archive: Path, wheel: Path) -> None:
+    """Add the wheel if the hosts' Python can use it, and keep the source of compiled code."""
+    wheels = archive.parent
     is_pure = wheel.name.endswith("-none-any.whl")
-    replaced = list(wheels.glob(f"*/{archive.name}")) if is_pure else [archive]
-    for each in replaced:
-        shutil.copy(wheel, each.parent)
-        each.unlink()
-
-
-def _merge_common_wheels(wheels: Path) -> None:
-    """Keep a single copy of each wheel that all Pythons use."""
-    for wheel in list(wheels.glob(f"{PYTHONS[0]}/*.whl")):
-        copies = list(wheels.glob(f"*/{wheel.name}"))
-        if len(copies) == len(PYTHONS):
-            for each in copies:
-                each.replace(wheels / wheel.name)
+    if is_pure or sys.implementation.cache_tag == _HOST_PYTHON:
+        shutil.copy(wheel, wheels)
+    if is_pure:
+        archive.unlink()
+    else:
+        (wheels / _SOURCES).mkdir(exist_ok=True)
+        archive.move_into(wheels / _SOURCES)
 
 
 def _run(purpose: str, *command: str | Path) -> str:
     try:
         result = subprocess.run(
             command,
+            env={**_LINKER_VARIABLES, **os.environ},
             stdin=subprocess.DEVNULL,
             capture_output=True,
             text=True,

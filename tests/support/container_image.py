@@ -1,6 +1,7 @@
 """Builds the container image with buildah, and runs its files without a container engine.
 
-The base image is made from the root file system of `make hosts`, so no image registry is needed.
+The base image is made from the root file system of `make hosts` and conda-forge's Python, so no
+image registry is needed.
 """
 
 from __future__ import annotations
@@ -33,8 +34,8 @@ _PREPARE_BASE = """
 export DEBIAN_FRONTEND=noninteractive
 apt-get update
 apt-get purge --yes libldap2 libsasl2-2
-apt-get install --yes --no-install-recommends python3-venv python3-dev
 apt-get clean
+ln -s /usr/local/python/bin/python* /usr/local/bin
 """
 
 
@@ -48,7 +49,7 @@ class BuiltImage:
 
 def find_missing_requirement() -> str:
     """Return why the image cannot be built and run here, or "" if it can."""
-    for program in ("buildah", "debootstrap", "ip", "nsenter", "unshare"):
+    for program in ("buildah", "debootstrap", "micromamba", "ip", "nsenter", "unshare"):
         if shutil.which(program) is None:
             return f"{program} is not installed"
     return "" if os.geteuid() == 0 else "only root can create namespaces"
@@ -70,12 +71,15 @@ def build_image(directory: Path) -> BuiltImage:
     debian = debian_hosts.build_root(debian_hosts.DEBIAN_13)
     wheels = debian.with_name("image-wheels")
     [extras] = re.findall(r"install\.sh /opt/mailraft (.+)", CONTAINERFILE.read_text())
-    debian_hosts.download_wheels(wheels, extras.split(), [debian_hosts.DEBIAN_13])
+    debian_hosts.download_wheels(wheels, extras.split())
     try:
         base = buildah("from", "scratch")
         base_root = buildah("mount", base)
         subprocess.run(["cp", "--archive", f"{debian}/.", base_root], check=True)
         shutil.rmtree(base_root + debian_hosts.WHEELS)
+        shutil.rmtree(base_root + debian_hosts.CONDA_PACKAGES, ignore_errors=True)
+        python = "/usr/local/python"
+        debian_hosts.create_python(Path(base_root + python), f"--relocate-prefix={python}")
         buildah("config", f"--env=PATH={debian_hosts.PATH}", base)
         buildah("run", *_ISOLATION, base, "sh", "-ec", _PREPARE_BASE)
         buildah("commit", "--rm", base, "localhost/python")

@@ -1,8 +1,9 @@
 """Runs Debian machines under systemd-nspawn, on a private network without a route to any other.
 
 The machines are overlays of a root file system, which has systemd, SSH and curl, but neither
-Python nor Postfix. Its APT cache and a directory of wheels replace the package mirrors. The
-root file systems are kept in `build`, or in the directory that DEBIAN_ROOTS names.
+Python nor Postfix. Its caches of APT and conda packages and a directory of wheels replace the
+package mirrors. The root file systems are kept in `build`, or in the directory that DEBIAN_ROOTS
+names.
 """
 
 from __future__ import annotations
@@ -15,6 +16,7 @@ import shutil
 import signal
 import subprocess
 import sys
+import tempfile
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
@@ -28,10 +30,13 @@ from mailraft.cluster.setup.host_bundle import STANDARD_EXTRAS
 
 BASE_PACKAGES = "systemd,systemd-sysv,dbus,openssh-server,curl,ca-certificates,iproute2"
 CACHED_PACKAGES = (
-    *("python3", "python3-venv", "python3-systemd", "g++"),
+    *("python3", "python3-systemd", "g++"),
+    "python3-venv",  # The bundles of release 1.0.0 use Debian's Python.
     *("postfix", "fail2ban", "nftables", "logrotate"),
 )
 WHEELS = "/var/cache/wheels"
+CONDA_PACKAGES = "/var/cache/conda"
+PYTHON = "3.14"
 PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 BOOT_DEADLINE_S = 180
 COMMAND_DEADLINE_S = 3000  # A single script builds the bundles and installs three hosts.
@@ -46,15 +51,14 @@ Acquire::Retries "0";
 
 @dataclass(frozen=True)
 class Release:
-    """A release of Debian, with the version of its Python."""
+    """A release of Debian."""
 
     number: int
     codename: str
-    python: str
 
 
-DEBIAN_12 = Release(12, "bookworm", "3.11")
-DEBIAN_13 = Release(13, "trixie", "3.13")
+DEBIAN_12 = Release(12, "bookworm")
+DEBIAN_13 = Release(13, "trixie")
 
 
 def find_missing_requirement() -> str:
@@ -92,8 +96,30 @@ def build_root(release: Release) -> Path:
             packages = f"--include={BASE_PACKAGES}"
             _run("debootstrap", "--variant=minbase", packages, release.codename, root)
             _prepare_offline_use(root, release)
-        download_wheels(root / WHEELS.lstrip("/"), STANDARD_EXTRAS, (DEBIAN_12, DEBIAN_13))
+        download_wheels(root / WHEELS.lstrip("/"), STANDARD_EXTRAS)
     return root
+
+
+def create_python(prefix: Path, *options: str, cache: Path | None = None) -> None:
+    """Run micromamba for conda-forge's Python, optionally with another cache of packages."""
+    variables = [f"CONDA_PKGS_DIRS={cache}"] if cache else []
+    create = ("micromamba", "create", "--quiet", "--yes", "--prefix", prefix, *options)
+    channel = ("--override-channels", "--channel", "conda-forge")
+    _run("env", *variables, *create, *channel, f"python={PYTHON}")
+
+
+def provide_micromamba(root: Path) -> None:
+    """Add micromamba to a root file system, with the packages that it needs for Python."""
+    settings = root / "root/.condarc"
+    with root.with_suffix(".lock").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        if settings.exists():
+            return
+        cache = root / CONDA_PACKAGES.lstrip("/")
+        with tempfile.TemporaryDirectory() as unused:
+            create_python(Path(unused, "python"), "--download-only", cache=cache)
+        shutil.copy(str(shutil.which("micromamba")), root / "usr/local/bin")
+        settings.write_text(f"offline: true\npkgs_dirs: [{CONDA_PACKAGES}]\n")
 
 
 def _prepare_offline_use(root: Path, release: Release) -> None:
@@ -120,21 +146,22 @@ def _download_upgrade(root: Path, old: Release, new: Release) -> None:
     sources.write_text(original)
 
 
-def download_wheels(wheels: Path, extras: Iterable[str], releases: Iterable[Release]) -> None:
+def download_wheels(
+    wheels: Path, extras: Iterable[str], python: str = PYTHON, checkout: Path = lock_entries.ROOT
+) -> None:
     """Fill a directory with the locked packages of these extras, unless it already has them."""
-    lock = lock_entries.LOCK.read_text()
-    pyproject = lock_entries.PYPROJECT.read_text()
+    lock = (checkout / lock_entries.LOCK.name).read_text()
+    pyproject = (checkout / lock_entries.PYPROJECT.name).read_text()
     names = lock_entries.find_required(lock, pyproject, sorted(extras))
     entries = lock_entries.select_entries(lock, [*names, "setuptools", "wheel"])
     downloaded = wheels / "downloaded.txt"
     if downloaded.exists() and downloaded.read_text() == entries:
         return
-    wheels.mkdir(exist_ok=True)
+    wheels.mkdir(parents=True, exist_ok=True)
     wanted = wheels / "wanted.txt"
     wanted.write_text(entries)
     pip = (sys.executable, "-m", "pip", "download", "--no-deps", "--dest", wheels)
-    for release in releases:
-        _run(*pip, "--python-version", release.python, "--requirement", wanted)
+    _run(*pip, "--python-version", python, "--requirement", wanted)
     wanted.rename(downloaded)
 
 

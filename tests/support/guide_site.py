@@ -23,7 +23,7 @@ import outside_provider
 from debian_hosts import Machine, Release, wait_until
 from tidy import ROOT
 
-GUIDE_PAGES = ("docs/mail-server.md", "docs/upgrade.md", "docs/setup.md")
+GUIDE_PAGES = ("docs/mail-server.md", "docs/upgrade.md", "docs/setup.md", "docs/install-by-hand.md")
 GUIDE = "\n".join((ROOT / page).read_text("utf-8") for page in GUIDE_PAGES)
 FIRST_HOSTS = ("mail1", "mail2", "mail3")
 ADDRESSES = {f"mail{n}": f"192.0.2.{n}" for n in range(1, 5)} | {"workstation": "192.0.2.9"}
@@ -43,6 +43,11 @@ def read_commands(heading: str) -> str:
     section = re.split(rf"\n#{{2,{len(level)}}} ", GUIDE.partition(f"\n{heading}\n")[2])[0]
     assert section, f"the guide has no section {heading}"
     return textwrap.dedent("".join(re.findall(r"^    .*\n", section, re.MULTILINE)))
+
+
+def install_python(machine: Machine) -> None:
+    """Install Python as the manual describes, in a shell that has a strict umask."""
+    machine.run(f"umask 077\n{read_commands('### Install Python')}")
 
 
 @dataclass
@@ -183,11 +188,17 @@ def _run_outside_provider(directory: Path, workstation: Machine) -> Iterator[Pat
 
 
 @contextmanager
-def create_site(directory: Path, releases: Mapping[str, Release]) -> Iterator[Site]:
+def create_site(
+    directory: Path, releases: Mapping[str, Release], *, has_python: bool = True
+) -> Iterator[Site]:
     """Yield machines that have what the guide requires, and nothing of mailraft."""
     if reason := debian_hosts.find_missing_requirement():
         pytest.skip(reason)
+    if shutil.which("micromamba") is None:
+        pytest.skip("micromamba is not installed")
     bases = {name: debian_hosts.build_root(release) for name, release in releases.items()}
+    for base in set(bases.values()):
+        debian_hosts.provide_micromamba(base)
     certificate, key = issue_certificate(directory)
     subprocess.run(["ssh-keygen", "-q", "-N", "", "-f", directory / "ssh"], check=True)
     names = ["127.0.0.1 localhost", *(f"{address} {name}" for name, address in ADDRESSES.items())]
@@ -214,6 +225,8 @@ def create_site(directory: Path, releases: Mapping[str, Release]) -> Iterator[Si
             machine.run(
                 "cat /usr/local/share/ca-certificates/* >> /etc/ssl/certs/ca-certificates.crt"
             )
+            if has_python:
+                install_python(machine)
         created = Site(machines, outside_mail)
         created.copy_checkout()
         yield created

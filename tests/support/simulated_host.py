@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any
 
 from mailraft.cluster.setup import host_files
-from mailraft.cluster.setup.installer import steps
+from mailraft.cluster.setup.installer import native_libraries, steps
 from mailraft.cluster.setup.installer.archive import Bundle, write_bundle
 from mailraft.cluster.setup.installer.context import Installation, InstallOptions
 from mailraft.cluster.setup.installer.host import Host
@@ -78,6 +78,8 @@ class SimulatedHost(Host):
         self.running: dict[str, tuple[str, bytes | None]] = {}
         self.restarts: list[str] = []
         self.pip_runs: list[list[str]] = []
+        self.has_ldap_client = True
+        self.import_status = 0  # The check of the native libraries exits with this status.
         self.crashing: set[str] = set()
         self.quorum_obstacle = ""
         self.silent_ports: set[int] = set()
@@ -131,6 +133,8 @@ class SimulatedHost(Host):
         name = Path(command[0]).name
         if name == "diff3":
             return super().try_run(*command)
+        if command == native_libraries.build_command(command[0]):
+            return subprocess.CompletedProcess(command, self.import_status, "grpcio\nnumpy\n", "")
         if name == "postconf":
             paths = [self.path(f"/etc/postfix/{each}") for each in POSTFIX_FILES]
             result, texts = _run_postconf(command[1:], *(each.read_text() for each in paths))
@@ -179,10 +183,14 @@ class SimulatedHost(Host):
             self.pip_runs.append([each if each[0] == "-" else Path(each).name for each in command])
             self.path(command[0]).parent.mkdir(exist_ok=True)
             # A wheel of this module contains only its version. A real one is not text.
-            script = Path(command[-1]).read_text("ascii", errors="ignore")
-            self.path(command[0]).with_name("mailraft").write_text(script)
+            version = Path(command[-1]).read_text("ascii", errors="ignore")
+            self.path(command[0]).with_name("version").write_text(version)
+            self.has_ldap_client |= command[-1].endswith(".tar.gz")
+        elif command[-1] == "import bonsai":
+            output = "" if self.has_ldap_client else None
         elif command[1:] == ("version",):
-            output = f"mailraft {self.path(command[0]).read_text()}\ncore: native\n"
+            version = self.path(command[0]).with_name("version").read_text()
+            output = f"mailraft {version}\ncore: native\n"
         elif command[1:3] == ("config", "check"):
             inputs = (command[3], "/etc/mailraft/certs/node-1.key", TLS_KEY)
             output = None if any(b"invalid" in (self.read(each) or b"") for each in inputs) else ""

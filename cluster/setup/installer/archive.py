@@ -17,7 +17,15 @@ from .manifest import FileEntry, Manifest
 MANIFEST = "manifest.json"
 # The installer has a name of its own in a bundle, because importing mailraft.cluster needs gRPC.
 PACKAGE = "mailraft_installer"
-MAIN = f"import sys\nfrom {PACKAGE}.command import main\nsys.exit(main(sys.argv))\n"
+# Someone may pass the bundle to an older Python, which could not parse the installer.
+MAIN = f"""\
+import sys
+if sys.version_info < (3, 14):
+    sys.stderr.write("error: a bundle needs Python 3.14; install it with `sh %s`\\n" % sys.argv[0])
+    sys.exit(2)
+from {PACKAGE}.command import main
+sys.exit(main(sys.argv))
+"""
 HEADER = """\
 #!/bin/sh
 # A mailraft bundle. Install it as root with `sh FILE`, or list its content with `unzip -l FILE`.
@@ -26,36 +34,21 @@ if [ "$(wc -c < "$0")" -ne {size:<12} ]; then
     echo "error: $0 is incomplete or was changed; copy it to this host again" >&2
     exit 2
 fi
-if ! /usr/bin/python3 -c 'import zipfile' 2>/dev/null; then
-    if [ "$#" -gt 0 ]; then
-        case " $* " in *" --dry-run "* | *" --help "* | *" -h "*)
-            echo "error: this option needs Python: apt-get install python3" >&2
-            exit 2
-        esac
-    fi
-    echo "install the Debian package python3" >&2
-    export DEBIAN_FRONTEND=noninteractive
-    install="apt-get -o DPkg::Lock::Timeout=300 install --yes --no-install-recommends --no-remove"
-    log=$(
-        exec 2>&1
-        # An interrupted run may have left packages that must be configured or unpacked again.
-        dpkg --configure --pending || true
-        apt-get update || true
-        $install --fix-broken || true
-        $install --reinstall $(dpkg --list | awk '$1 ~ /^..R$/ {{ print $2 }}') || true
-        $install python3
-    ) || {{ echo "$log" >&2; exit 1; }}
-fi
-exec /usr/bin/python3 -I "$0" "$@"
+{find_python}
+# The last candidate is the interpreter that the variable PYTHON has selected in an earlier run.
+python=$(find_python 3.14 services $PYTHON_CANDIDATES /opt/mailraft/bin/python)
+exec "$python" -I "$0" "$@"
 """
 _COPY_AGAIN = "copy the bundle to this host again"
 
 
 def write_bundle(path: Path, manifest: Manifest, members: Mapping[str, bytes]) -> None:
     """Write a bundle atomically, with mode 0600. Equal arguments produce equal files."""
+    package = resources.files(__package__)
+    find_python = package.joinpath("find_python.sh").read_text("utf-8")
     sources = {
         f"{PACKAGE}/{each.name}": each.read_bytes()
-        for each in resources.files(__package__).iterdir()
+        for each in package.iterdir()
         if each.name.endswith(".py")
     }
     contents = {"__main__.py": MAIN.encode(), MANIFEST: manifest.to_json().encode()}
@@ -63,7 +56,7 @@ def write_bundle(path: Path, manifest: Manifest, members: Mapping[str, bytes]) -
     temporary.unlink(missing_ok=True)
     temporary.touch(0o600)
     with temporary.open("r+b") as file:
-        file.write(HEADER.format(size=0).encode())
+        file.write(HEADER.format(size=0, find_python=find_python).encode())
         with zipfile.ZipFile(file, "w") as archive:
             for name, content in sorted({**contents, **sources, **members}.items()):
                 # Wheels are already compressed.
@@ -71,7 +64,7 @@ def write_bundle(path: Path, manifest: Manifest, members: Mapping[str, bytes]) -
                 archive.writestr(zipfile.ZipInfo(name), content, method)
         size = file.tell()
         file.seek(0)
-        file.write(HEADER.format(size=size).encode())
+        file.write(HEADER.format(size=size, find_python=find_python).encode())
         file.flush()
         os.fsync(file.fileno())
     temporary.replace(path)

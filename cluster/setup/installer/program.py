@@ -1,8 +1,7 @@
 """Installs the program into a directory of its own, and points /opt/mailraft to it.
 
-The directory is a virtual environment of the system's Python, which looks for packages in a
-subdirectory that is named after its version. The subdirectories of the bundle's later Pythons are
-filled too, so that the services still start after an upgrade of Debian.
+The directory is a virtual environment of the Python that runs the installer, which the shell script
+at the start of the bundle has selected.
 """
 
 from __future__ import annotations
@@ -14,28 +13,33 @@ import sys
 import tempfile
 from pathlib import Path, PurePosixPath
 
+from . import native_libraries, system
 from .archive import Bundle
 from .context import Installation
 from .errors import InstallError, RefusedError
-from .paths import COMMAND_LINK, LINK
-from .python_guard import add_guard
+from .paths import COMMAND_LINK, LINK, USER
+from .python_guard import render_script
 
 # This file holds the program id when the directory is complete, and is empty until then.
 _MARKER = ".bundle"
-_PYTHON = sys.implementation.cache_tag
+# This file holds the path of the interpreter to which the environment links.
+_INTERPRETER_MARKER = ".bundle-python"
 _WHEELS = PurePosixPath("program/wheels")
-# The only source archive in a bundle is that of the LDAP client.
-_BUILD_PACKAGES = ("gcc", "libc6-dev", "python3-dev", "libldap-dev", "libsasl2-dev")
+# This directory has the source of the LDAP client, and the wheels of the tools that build it.
+_SOURCES = _WHEELS / "sources"
+_LDAP_CLIENT = "bonsai"
+_BUILD_PACKAGES = ("gcc", "libc6-dev", "libldap-dev", "libsasl2-dev")
 
 
 def check_host(run: Installation, bundle: Bundle) -> None:
     """Raise RefusedError if the bundle's program cannot be installed on this host."""
-    built_for = _list_platforms(bundle)
-    local = f"{_PYTHON} {platform.machine()}"
-    if local not in built_for:
+    built_for = bundle.read("program/platform.txt").decode().strip()
+    local = f"{sys.implementation.cache_tag} {platform.machine()}"
+    if local != built_for:
         raise RefusedError(
-            f"the bundle was built for {' and '.join(built_for)}, but this host has {local}",
-            "run `mailraft setup` with the same Python version and architecture as this host",
+            f"the bundle was built for {built_for}, but this host has {local}",
+            "install it with `sh`, and run `mailraft setup` on a workstation with the same "
+            "architecture as this host",
         )
     link = run.host.path(LINK)
     if link.exists() and not link.is_symlink():
@@ -45,22 +49,24 @@ def check_host(run: Installation, bundle: Bundle) -> None:
         )
 
 
-def list_build_packages(run: Installation, bundle: Bundle) -> tuple[str, ...]:
-    """Return the Debian packages with which this host must compile a part of the program."""
-    is_complete = run.host.read(_get_python_marker(_choose_directory(run)))
-    return _BUILD_PACKAGES if _list_files(bundle, _PYTHON, ".tar.gz") and not is_complete else ()
-
-
 def install(run: Installation, bundle: Bundle) -> str:
-    """Install the program unless it is already there, and return its directory."""
+    """Install the program unless it is already there, and return its directory.
+
+    Raises RefusedError if the program cannot run on this host.
+    """
     directory = _choose_directory(run)
-    if not run.host.read(f"{directory}/{_MARKER}"):
+    interpreter = os.path.realpath(sys.executable)
+    is_complete = bool(run.host.read(f"{directory}/{_MARKER}"))
+    if not is_complete:
         if run.announce(f"install mailraft {run.manifest.version} in {directory}"):
-            _create_environment(run, bundle, directory)
-    elif not run.host.read(_get_python_marker(directory)) and run.announce(
-        f"complete {directory} for Python {_format_version(_PYTHON)}"
-    ):
-        _complete_environment(run, bundle, directory)
+            _create_environment(run, bundle, directory, interpreter)
+        return directory
+    has_moved = run.host.read(f"{directory}/{_INTERPRETER_MARKER}") != os.fsencode(interpreter)
+    if has_moved and run.announce(f"make {directory} use {interpreter}"):
+        _replace_interpreter(run, directory, interpreter)
+    # An upgrade of Debian or a move to another hypervisor may have broken a library since then.
+    if not (has_moved and run.options.dry_run):
+        _ensure_native_libraries(run, bundle, directory)
     return directory
 
 
@@ -75,46 +81,61 @@ def activate(run: Installation, directory: str) -> None:
         run.host.link(COMMAND_LINK, f"{LINK}/bin/mailraft")
 
 
-def _create_environment(run: Installation, bundle: Bundle, directory: str) -> None:
+def _create_environment(
+    run: Installation, bundle: Bundle, directory: str, interpreter: str
+) -> None:
     host = run.host
-    marker = f"{directory}/{_MARKER}"
     # A virtual environment cannot be renamed, so an incomplete one is built again in place.
     shutil.rmtree(host.path(directory), ignore_errors=True)
-    host.write(marker, b"", 0o644)
+    host.write(f"{directory}/{_MARKER}", b"", 0o644)
     host.write(f"{directory}/sbom.cdx.json", bundle.read("program/sbom.cdx.json"), 0o644)
-    _install_for_current_python(run, bundle, directory)
-    for python in (each.split()[0] for each in _list_platforms(bundle)):
-        if python > _PYTHON:
-            target = f"--target={_get_site_packages(directory, python)}"
-            options = (target, f"--python-version={_format_version(python)}", "--no-compile")
-            _run_pip(run, bundle, directory, _list_files(bundle, python, ".whl"), *options)
-    hint = (
-        "run `mailraft setup` on a workstation with this version of Python, and install the new "
-        f"bundle with `sh {run.manifest.host}.bundle`"
-    )
-    add_guard(host.path(f"{directory}/bin/mailraft"), hint)
-    _mark_complete(run, directory, _get_python_marker(directory), marker)
-
-
-def _complete_environment(run: Installation, bundle: Bundle, directory: str) -> None:
-    """Add what only the new Python can produce. The services may be running meanwhile."""
-    _install_for_current_python(run, bundle, directory)
-    # The services cannot write bytecode. pip likewise ignores the files that do not compile.
-    packages = _get_site_packages(directory, _PYTHON)
-    run.host.try_run(sys.executable, "-m", "compileall", "-q", packages)
-    _mark_complete(run, directory, _get_python_marker(directory))
-
-
-def _install_for_current_python(run: Installation, bundle: Bundle, directory: str) -> None:
-    run.host.run(sys.executable, "-m", "venv", directory)
-    _run_pip(run, bundle, directory, _list_files(bundle, _PYTHON, ".whl"))
-    if sources := _list_files(bundle, _PYTHON, ".tar.gz"):
-        _run_pip(run, bundle, directory, sources, "--no-build-isolation", "--use-pep517")
-    version, _, core = run.host.run(f"{directory}/bin/mailraft", "version").strip().partition("\n")
+    host.run(interpreter, "-I", "-m", "venv", directory)
+    _run_pip(run, bundle, directory, _list_files(bundle, _WHEELS, ".whl"))
+    _ensure_native_libraries(run, bundle, directory)
+    command = f"{directory}/bin/mailraft"
+    remedy = f"run `sh {run.manifest.host}.bundle` again"
+    host.write(command, render_script(f"{directory}/bin/python", remedy).encode(), 0o755)
+    version, _, core = host.run(command, "version").strip().partition("\n")
     if version != f"mailraft {run.manifest.version}":
         raise InstallError(f"{directory} contains {version}, not mailraft {run.manifest.version}")
     if core != "core: native":
         run.note(f"the nodes will be slower than they could be: {core}")
+    _record_interpreter(run, directory, interpreter)
+    host.write(f"{directory}/{_MARKER}", run.manifest.program_id.encode(), 0o644)
+
+
+def _replace_interpreter(run: Installation, directory: str, interpreter: str) -> None:
+    """Link the environment to another Python 3.14. The services may be running meanwhile."""
+    run.host.write(f"{directory}/{_INTERPRETER_MARKER}", b"", 0o644)
+    # The venv module would keep the links to the previous interpreter.
+    for path in run.host.path(f"{directory}/bin").iterdir():
+        if path.is_symlink():
+            path.unlink()
+    run.host.run(interpreter, "-I", "-m", "venv", "--without-pip", directory)
+    _record_interpreter(run, directory, interpreter)
+
+
+def _record_interpreter(run: Installation, directory: str, interpreter: str) -> None:
+    # A marker must not survive a power failure that the files do not survive.
+    run.host.run("sync", "--file-system", directory)
+    run.host.write(f"{directory}/{_INTERPRETER_MARKER}", os.fsencode(interpreter), 0o644)
+
+
+def _ensure_native_libraries(run: Installation, bundle: Bundle, directory: str) -> None:
+    """Raise RefusedError unless the services can import every native library."""
+    python = f"{directory}/bin/python"
+    sources = _list_files(bundle, _SOURCES, ".tar.gz")
+    # The workstation's build of the LDAP client fits only the libldap of its own Debian release.
+    if sources and run.host.try_run(python, "-I", "-c", f"import {_LDAP_CLIENT}").returncode:
+        system.install_packages(run, _BUILD_PACKAGES)
+        if not run.announce("compile the LDAP client"):
+            return
+        _run_pip(run, bundle, directory, _list_files(bundle, _SOURCES, ".whl"))
+        _run_pip(run, bundle, directory, sources, "--no-build-isolation", "--force-reinstall")
+        run.host.run("sync", "--file-system", directory)
+    result = run.host.try_run(*native_libraries.build_command(python), user=USER)
+    if result.returncode:
+        raise RefusedError(*native_libraries.describe_failure(result))
 
 
 def _run_pip(
@@ -130,37 +151,12 @@ def _run_pip(
         )
 
 
-def _mark_complete(run: Installation, directory: str, *markers: str) -> None:
-    # A marker must not survive a power failure that the files do not survive.
-    run.host.run("sync", "--file-system", directory)
-    for marker in markers:
-        run.host.write(marker, run.manifest.program_id.encode(), 0o644)
-
-
-def _list_platforms(bundle: Bundle) -> list[str]:
-    return bundle.read("program/platform.txt").decode().splitlines()
-
-
-def _list_files(bundle: Bundle, python: str, suffix: str) -> list[str]:
-    """Return the wheels or the source archives that a Python needs."""
+def _list_files(bundle: Bundle, directory: PurePosixPath, suffix: str) -> list[str]:
     return [
         name
         for name in bundle.names
-        if name.endswith(suffix) and PurePosixPath(name).parent in (_WHEELS, _WHEELS / python)
+        if name.endswith(suffix) and PurePosixPath(name).parent == directory
     ]
-
-
-def _format_version(python: str) -> str:
-    return f"3.{python.removeprefix('cpython-3')}"
-
-
-def _get_site_packages(directory: str, python: str) -> str:
-    return f"{directory}/lib/python{_format_version(python)}/site-packages"
-
-
-def _get_python_marker(directory: str) -> str:
-    """Return the file that exists when the directory is complete for the current Python."""
-    return f"{directory}/{_MARKER}-{_PYTHON}"
 
 
 def _choose_directory(run: Installation) -> str:

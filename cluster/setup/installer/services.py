@@ -14,6 +14,7 @@ from .context import Installation, compute_fingerprint
 from .errors import InstallError, QuorumError, RefusedError
 from .manifest import Service
 from .paths import (
+    LINK,
     SURVEY_UNIT,
     TEMPORARY_DIRECTORY,
     TLS_CERTIFICATE,
@@ -179,7 +180,7 @@ class ServicePlan:
         if not self._runs_new_program(pid):
             return "it runs another release"
         if self._runs_previous_python(pid):
-            return "it runs another version of Python"
+            return "its Python has been replaced"
         if self._run.state.fingerprints.get(service.unit) != self._compute_fingerprint(service):
             return "its settings have changed"
         return ""
@@ -264,17 +265,24 @@ class ServicePlan:
         return {name: reason for name, _, reason in checks if reason != "ok"}
 
     def _runs_new_program(self, pid: int) -> bool:
-        # The first line of the `mailraft` script names its interpreter without the link.
         command = self._host.read(f"/proc/{pid}/cmdline")
-        return not command or command.startswith(f"{self._directory}/bin/".encode())
+        if not command or command.startswith(f"/bin/sh\0{LINK}/bin/mailraft\0".encode()):
+            return True  # The process has only just been started, through the current link.
+        # The `mailraft` script names its interpreter without the link.
+        return command.startswith(f"{self._directory}/bin/".encode())
 
     def _runs_previous_python(self, pid: int) -> bool:
-        """Return whether a process has outlived an upgrade of Debian, which removes its modules."""
+        """Return whether a process has outlived an update of Python or of its libraries."""
         try:
             executable = self._host.path(f"/proc/{pid}/exe").readlink()
+            mappings = self._host.read(f"/proc/{pid}/maps") or b""
         except OSError:
             return False  # The process has exited.
-        return executable.name.removesuffix(" (deleted)") != Path(sys.executable).resolve().name
+        # The kernel appends " (deleted)" to the path of a file that has been replaced.
+        if executable != Path(sys.executable).resolve():
+            return True
+        prefix = re.escape(bytes(Path(sys.base_prefix).resolve()))
+        return re.search(rb" %b/.* \(deleted\)$" % prefix, mappings, re.MULTILINE) is not None
 
     def _compute_fingerprint(self, service: Service) -> str:
         template = re.sub(r"@.*", "@", service.unit.removesuffix(".service"))

@@ -37,7 +37,7 @@ def install(run: Installation, bundle: Bundle) -> None:
 
     state.cluster_id, state.host = manifest.cluster_id, manifest.host
     run.save_state()
-    system.install_packages(run, program.list_build_packages(run, bundle))
+    system.install_packages(run)
     if postfix and not postfix.is_installed:
         PostfixPlan(run).check()
     system.create_users(run)

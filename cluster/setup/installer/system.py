@@ -19,7 +19,7 @@ from .paths import (
     get_user,
 )
 
-_PACKAGES = ("python3-venv", "logrotate")
+_PACKAGES = ("logrotate",)
 # fail2ban needs the last two to read the journal and to ban an address.
 _MAIL_PACKAGES = ("postfix", "fail2ban", "python3-systemd", "nftables")
 _APT = ("apt-get", "-o", "DPkg::Lock::Timeout=300")

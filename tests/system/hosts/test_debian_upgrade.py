@@ -1,12 +1,14 @@
-"""Upgrades hosts from Debian 12 to 13 while mail arrives: `make hosts TRIAL=debian_upgrade`.
+"""Upgrades hosts from release 1.0.0 and from Debian 12 while mail arrives.
 
-The tests are the stages of one trial. APT replaces every package, but the containers keep the
-kernel of the machine that runs the test.
+The tests are the stages of one trial: `make hosts TRIAL=debian_upgrade`. APT replaces every
+package, but the containers keep the kernel of the machine that runs the test.
 """
 
 from __future__ import annotations
 
+import dataclasses
 import re
+import subprocess
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -16,11 +18,19 @@ from tests.system.ledger.attempts import Ledger
 from tests.system.ledger.final_state import FinalState, describe_message
 from tests.system.ledger.validation import assert_no_violations, check_ledger
 
-from debian_hosts import DEBIAN_12, DEBIAN_13, Machine, wait_until
-from guide_site import FIRST_HOSTS, SUBJECT, Site, create_site, read_commands
+from debian_hosts import DEBIAN_12, DEBIAN_13, Machine, download_wheels, wait_until
+from guide_site import FIRST_HOSTS, SUBJECT, Site, create_site, install_python, read_commands
+from mailraft.cluster.setup.host_bundle import STANDARD_EXTRAS
+from releases import parse_releases
+from tidy import ROOT
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(3600)]
 
+# This is the last release that runs on Debian's own Python.
+OLD_RELEASE = "1.0.0"
+OLD_CHECKOUT = f"mailraft-{OLD_RELEASE}"
+OLD_PYTHONS = {"mail1": "3.13", "mail2": "3.11", "mail3": "3.11"}
+PYTHON = "/opt/python3.14/bin/python3.14"
 READ_INBOX = """
 import imaplib, sys
 with imaplib.IMAP4_SSL(sys.argv[1]) as imap:
@@ -34,9 +44,10 @@ with imaplib.IMAP4_SSL(sys.argv[1]) as imap:
 
 @pytest.fixture(scope="module")
 def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
-    """Yield three hosts with Debian 12, and a workstation that already has Debian 13."""
-    releases = dict.fromkeys(FIRST_HOSTS, DEBIAN_12) | {"workstation": DEBIAN_13}
-    with create_site(tmp_path_factory.mktemp("machines"), releases) as created:
+    """Yield two hosts with Debian 12, and a host and a workstation that already have Debian 13."""
+    releases = dict.fromkeys(("mail2", "mail3"), DEBIAN_12)
+    releases |= dict.fromkeys(("mail1", "workstation"), DEBIAN_13)
+    with create_site(tmp_path_factory.mktemp("machines"), releases, has_python=False) as created:
         yield created
 
 
@@ -46,7 +57,7 @@ def _deliver_continuously(site: Site, reader: str) -> Iterator[None]:
     site.run(
         "rm -f stop ~/attempts; systemd-run --unit=sender --same-dir "
         "--property=StandardOutput=truncate:$HOME/attempts "
-        f"/usr/bin/python3 -I tests/support/steady_sender.py {' '.join(FIRST_HOSTS)}"
+        f"{PYTHON} -I tests/support/steady_sender.py {' '.join(FIRST_HOSTS)}"
     )
     _wait_for_acceptance(site, reader)
     yield
@@ -60,10 +71,12 @@ def _deliver_continuously(site: Site, reader: str) -> Iterator[None]:
     ledger = Ledger()
     for number, _, code in attempts:
         ledger.begin("alice", number.encode()).record_smtp_reply(int(code))
-    inbox = site["workstation"].run(f"python3 - {reader}", READ_INBOX)
+    inbox = site["workstation"].run(f"{PYTHON} - {reader}", READ_INBOX)
     # The INBOX also holds the mail of the guide, so the number stands for the message.
     numbers = re.findall(r"This is message (\d+)\.", inbox)
     stored = [describe_message(each.encode()) for each in numbers]
+    acknowledged = sum(code == "250" for _, _, code in attempts)
+    print(f"{acknowledged} messages were acknowledged, and {len(stored)} are stored")
     assert_no_violations(check_ledger(ledger, FinalState({"alice": stored})))
 
 
@@ -85,23 +98,77 @@ def _upgrade_system(site: Site, host: Machine) -> None:
     assert host.run("cat /etc/debian_version").startswith("13.")
 
 
-def _check_services(site: Site, host: Machine) -> None:
+def _check_services(site: Site, host: Machine, python: str = PYTHON) -> None:
     site.wait_until_healthy()
     processes = site.list_processes(host.name)
     assert len(processes) == 4, "a host runs a node, two gateways and the web process"
     for unit, (pid, _) in processes.items():
-        assert host.run(f"readlink /proc/{pid}/exe") == "/usr/bin/python3.13\n", unit
+        assert host.run(f"readlink /proc/{pid}/exe") == f"{python}\n", unit
     assert "core: native" in host.run("mailraft version")
     assert host.run("systemctl --failed --no-legend") == ""
     host.run("fail2ban-client status mailraft")
 
 
-def test_a_newer_workstation_serves_debian_12(site: Site) -> None:
-    """Bundles that were built on Debian 13 work on Debian 12, with the native core."""
-    assert SUBJECT in site.follow("## Three machines")
+def _unpack_old_release(workstation: Machine) -> None:
+    """Put a checkout of the old release on the workstation, with the wheels that it has locked."""
+    changelog = (ROOT / "CHANGELOG.md").read_text("utf-8")
+    [commit] = [each.commit for each in parse_releases(changelog) if each.version == OLD_RELEASE]
+    checkout = workstation.root / "root" / OLD_CHECKOUT
+    checkout.mkdir()
+    archive = subprocess.check_output(["git", "archive", commit], cwd=ROOT)
+    subprocess.run(["tar", "-x", "-C", checkout], input=archive, check=True)
+    for python in set(OLD_PYTHONS.values()):
+        wheels = checkout.with_name(f"wheels-{python}")
+        download_wheels(wheels, STANDARD_EXTRAS, python, checkout)
+        workstation.run(f"echo '    /root/{wheels.name}' >> /etc/pip.conf")
+
+
+def _install_bundles(site: Site) -> None:
     for name in FIRST_HOSTS:
-        assert site[name].run("cat /etc/debian_version").startswith("12.")
-        assert "core: native" in site[name].run("mailraft version")
+        site.run(f"scp ~/mail/bundles/{name}.bundle root@{name}:")
+        site[name].run(f"sh {name}.bundle")
+
+
+def test_hosts_without_python_keep_the_old_release(site: Site) -> None:
+    """A new bundle changes nothing on a host that has only Debian's Python, and says what to do."""
+    _unpack_old_release(site["workstation"])
+    site["workstation"].run("apt-get install --yes python3-venv")
+    old_site = dataclasses.replace(site, checkout=OLD_CHECKOUT)
+    assert SUBJECT in old_site.follow("## Three machines")
+
+    refused = site["workstation"].try_run("mailraft/deploy/install.sh .venv node gateway")
+    assert (refused.returncode, "install-by-hand.md#python" in refused.stdout) == (2, True)
+    install_python(site["workstation"])
+    site.run("deploy/install.sh .venv node gateway")
+    site.change("", *FIRST_HOSTS)
+    for name in FIRST_HOSTS:
+        listing = "find /opt /etc /var/lib/mailraft/installer -printf '%p %T@\\n'"
+        before = (site.list_processes(name), site[name].run(listing))
+        refused = site[name].try_run(f"sh {name}.bundle")
+        assert (refused.returncode, "install-by-hand.md#python" in refused.stdout) == (2, True)
+        refused = site[name].try_run(f"python3 {name}.bundle")
+        assert (refused.returncode, "needs Python 3.14" in refused.stdout) == (2, True)
+        assert (site.list_processes(name), site[name].run(listing)) == before
+
+
+def test_the_old_release_is_upgraded_and_rolled_back(site: Site) -> None:
+    """Bundles from Debian 13 move both releases of Debian to Python 3.14, back, and there again."""
+    for name in FIRST_HOSTS:
+        install_python(site[name])
+    with _deliver_continuously(site, "mail1"):
+        _install_bundles(site)
+        for name in FIRST_HOSTS:
+            _check_services(site, site[name])
+
+        dataclasses.replace(site, checkout=OLD_CHECKOUT).change("--downgrade")
+        _install_bundles(site)
+        for name, python in OLD_PYTHONS.items():
+            assert f"mailraft {OLD_RELEASE}\n" in site[name].run("mailraft version")
+            _check_services(site, site[name], f"/usr/bin/python{python}")
+
+        site.follow("## Upgrade with bundles")
+        for name in FIRST_HOSTS:
+            _check_services(site, site[name])
 
 
 def test_one_host_is_upgraded_by_the_manual(site: Site) -> None:
@@ -118,16 +185,11 @@ def test_one_host_is_upgraded_by_the_manual(site: Site) -> None:
 
 
 def test_a_host_survives_an_upgrade_without_the_manual(site: Site) -> None:
-    """A host that is only upgraded and rebooted serves mail. One set up by hand says what to do."""
+    """A host that is only upgraded and rebooted serves mail, and a program by hand still runs."""
     host = site["mail2"]
     site.run("tar -c --exclude=.venv --exclude=build . | ssh root@mail2 tar -x -C /srv")
     host.run("/srv/deploy/install.sh /opt/by-hand cli")
     with _deliver_continuously(site, host.name):
         _upgrade_system(site, host)
         _check_services(site, host)
-    host.run("mailraft doctor")
-
-    refused = host.try_run("/opt/by-hand/bin/mailraft doctor")
-    assert refused.returncode == 2
-    [remedy] = re.findall(r"`(.+)`", refused.stdout)
-    host.run(f"cd /srv; . /opt/by-hand/bin/activate; {remedy}; mailraft version")
+    host.run("mailraft doctor; /opt/by-hand/bin/mailraft version")

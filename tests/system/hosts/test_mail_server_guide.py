@@ -332,7 +332,7 @@ def test_fourth_host(site: Site) -> None:
     """A host that the guide adds receives replicas and serves mail, even after a crash."""
     host = site["mail4"]
     site.change("--host mail4=192.0.2.4", "mail4")
-    _leave_half_installed(host, "libpython3.13-minimal")
+    _leave_half_installed(host, "libpython3.13-minimal")  # fail2ban needs Debian's Python.
     host.run("systemd-run --working-directory=$HOME sh mail4.bundle")
     wait_until(lambda: "unpacked postfix" in host.run("cat /var/log/dpkg.log"), "Postfix", 600)
     host.kill()

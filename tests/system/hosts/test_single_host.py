@@ -123,6 +123,43 @@ def test_postfix_follows_a_restart_of_the_gateway(site: Site) -> None:
     assert "queued as" in _send(site, "submitted", "alice@example.org", submission)
 
 
+def test_a_python_that_the_services_cannot_run_is_refused(site: Site) -> None:
+    """The bundle names the obstacle, and leaves the services running."""
+    host = site["mail1"]
+    before = site.list_processes("mail1")
+    host.run("cp -a /opt/python3.14 /root/python; cp -a /opt/python3.14 /srv/python")
+    host.run("chmod 700 /srv/python")
+    for python, obstacle in (
+        ("/root/python/bin/python3.14", "has files below /root"),
+        ("/srv/python/bin/python3.14", "other users cannot read /srv/python\n"),
+        ("python3", "is Python 3.13"),
+    ):
+        refused = host.try_run(f"PYTHON={python} sh mail1.bundle")
+        assert (refused.returncode, obstacle in refused.stdout) == (2, True), refused.stdout
+    assert "up to date" in host.run("PATH=/root/python/bin:$PATH sh mail1.bundle")
+    assert site.list_processes("mail1") == before
+    host.run("rm -r /root/python /srv/python")
+
+
+def test_the_bundle_follows_a_python_that_is_moved_or_updated(site: Site) -> None:
+    """The loss of the interpreter is explained, and the bundle restarts what uses old files."""
+    host = site["mail1"]
+    host.run("mv /opt/python3.14 /srv/python")
+    lost = host.try_run("mailraft version")
+    assert (lost.returncode, "Python of mailraft is missing" in lost.stdout) == (2, True)
+    assert "sh mail1.bundle" in lost.stdout
+    host.run("PYTHON=/srv/python/bin/python3.14 sh mail1.bundle")
+    assert "up to date" in host.run("sh mail1.bundle")
+    assert len(host.run("grep -lx mailraft /proc/*/comm || :").split()) == 4
+
+    host.run("mv /srv/python /opt/python3.14; sh mail1.bundle")
+    host.run(read_commands("### Update Python"))
+    assert "up to date" in host.run("sh mail1.bundle")
+    host.run("cd /opt/python3.14/lib; cp libssl.so.3 update; mv update libssl.so.3")
+    assert host.run("sh mail1.bundle").count("its Python has been replaced") == 4
+    wait_until(lambda: not _list_problems(host, "processes", "delivery"), "a delivery")
+
+
 def test_the_services_wait_for_a_late_volume(site: Site) -> None:
     """All services start when their volume appears, except one that the operator has stopped."""
     host = site["mail1"]

@@ -21,6 +21,7 @@ from tidy import ROOT
 
 # This stands in for Python: `-m venv DIR` creates a directory whose programs do nothing.
 FAKE_PYTHON = """#!/bin/sh
+[ "$2" != -c ] || echo "$0"
 [ "$2" = venv ] || exit 0
 mkdir -p "$3/bin" && touch "$3/pyvenv.cfg"
 ln -sf /bin/true "$3/bin/python" && ln -sf /bin/true "$3/bin/mailraft"
@@ -154,8 +155,9 @@ def test_socket_paths_are_checked(tmp_path: Path) -> None:
 def install(tmp_path: Path, name: str) -> subprocess.CompletedProcess[str]:
     """Run install.sh from a copy of the checkout, without installing any package."""
     script = tmp_path / "checkout/deploy/install.sh"
-    script.parent.mkdir(parents=True, exist_ok=True)
-    shutil.copy(ROOT / "deploy/install.sh", script)
+    for each in ("deploy/install.sh", "cluster/setup/installer/find_python.sh"):
+        (tmp_path / "checkout" / each).parent.mkdir(parents=True, exist_ok=True)
+        shutil.copy(ROOT / each, tmp_path / "checkout" / each)
     (tmp_path / "checkout/pyproject.toml").write_text('version = "1.2.3"\n')
     python = tmp_path / "python"
     python.write_text(FAKE_PYTHON)
