@@ -55,50 +55,77 @@ def find_missing_requirement() -> str:
     return "" if os.geteuid() == 0 else "only root can create namespaces"
 
 
-def build_image(directory: Path) -> BuiltImage:
-    """Build the Containerfile with a private image store, and unpack the result in `directory`."""
-    storage = directory / "storage"
+class ImageStore:
+    """A private store of images, which has the base image."""
 
-    def buildah(*arguments: str | Path) -> str:
-        options = (f"--root={storage}", f"--runroot={directory}/run", "--storage-driver=vfs")
-        command = ["buildah", *options, *arguments]
+    def __init__(self, directory: Path) -> None:
+        self._directory = directory
+
+    def run(self, *arguments: str | Path) -> str:
+        """Run buildah, and return its output."""
+        paths = (f"--root={self._directory}/storage", f"--runroot={self._directory}/run")
         result = subprocess.run(
-            command, capture_output=True, text=True, timeout=BUILD_DEADLINE_S, check=False
+            ["buildah", *paths, "--storage-driver=vfs", *arguments],
+            capture_output=True,
+            text=True,
+            timeout=BUILD_DEADLINE_S,
+            check=False,
         )
         assert result.returncode == 0, f"{arguments}\n{result.stdout}\n{result.stderr}"
         return result.stdout.strip()
 
-    debian = debian_hosts.build_root(debian_hosts.DEBIAN_13)
-    wheels = debian.with_name("image-wheels")
-    [extras] = re.findall(r"install\.sh /opt/mailraft (.+)", CONTAINERFILE.read_text())
-    debian_hosts.download_wheels(wheels, extras.split())
-    try:
-        base = buildah("from", "scratch")
-        base_root = buildah("mount", base)
+    def build_base(self) -> None:
+        """Build the stand-in for the official image of Python."""
+        debian = debian_hosts.build_root(debian_hosts.DEBIAN_13)
+        base = self.run("from", "scratch")
+        base_root = self.run("mount", base)
         subprocess.run(["cp", "--archive", f"{debian}/.", base_root], check=True)
         shutil.rmtree(base_root + debian_hosts.WHEELS)
         shutil.rmtree(base_root + debian_hosts.CONDA_PACKAGES, ignore_errors=True)
         python = "/usr/local/python"
         debian_hosts.create_python(Path(base_root + python), f"--relocate-prefix={python}")
-        buildah("config", f"--env=PATH={debian_hosts.PATH}", base)
-        buildah("run", *_ISOLATION, base, "sh", "-ec", _PREPARE_BASE)
-        buildah("commit", "--rm", base, "localhost/python")
-        buildah(
+        self.run("config", f"--env=PATH={debian_hosts.PATH}", base)
+        self.run("run", *_ISOLATION, base, "sh", "-ec", _PREPARE_BASE)
+        self.run("commit", "--rm", base, "localhost/python")
+
+    def build(self, tag: str, checkout: Path = ROOT) -> None:
+        """Build the Containerfile of a checkout."""
+        containerfile = checkout / CONTAINERFILE.relative_to(ROOT)
+        wheels = checkout / "build/image-wheels"
+        [extras] = re.findall(r"install\.sh /opt/mailraft (.+)", containerfile.read_text())
+        debian_hosts.download_wheels(wheels, extras.split(), checkout=checkout)
+        self.run(
             "build",
             *_ISOLATION,
             "--pull-never",
             "--build-arg=PYTHON_IMAGE=localhost/python",
             f"--volume={wheels}:{debian_hosts.WHEELS}:ro",
-            f"--file={CONTAINERFILE}",
-            f"--ignorefile={CONTAINERFILE}.dockerignore",
-            "--tag=localhost/mailraft",
-            ROOT,
+            f"--file={containerfile}",
+            f"--ignorefile={containerfile}.dockerignore",
+            f"--tag={tag}",
+            checkout,
         )
-        description = json.loads(buildah("inspect", "--type=image", "localhost/mailraft"))
-        unpacked = buildah("mount", buildah("from", "--pull-never", "localhost/mailraft"))
-        root = Path(unpacked).rename(directory / "root")
+
+
+@contextmanager
+def open_image_store(directory: Path) -> Iterator[ImageStore]:
+    """Yield a new store in a directory, and delete its images afterwards."""
+    store = ImageStore(directory)
+    try:
+        store.build_base()
+        yield store
     finally:
-        shutil.rmtree(storage, ignore_errors=True)
+        shutil.rmtree(directory / "storage", ignore_errors=True)
+
+
+def build_image(directory: Path) -> BuiltImage:
+    """Build the Containerfile, and unpack the result in `directory`."""
+    tag = "localhost/mailraft"
+    with open_image_store(directory) as store:
+        store.build(tag)
+        description = json.loads(store.run("inspect", "--type=image", tag))
+        unpacked = store.run("mount", store.run("from", "--pull-never", tag))
+        root = Path(unpacked).rename(directory / "root")
     return BuiltImage(root, description["OCIv1"]["config"])
 
 
