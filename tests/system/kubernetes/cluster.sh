@@ -1,14 +1,11 @@
 #!/bin/bash
 # A Kubernetes cluster with real kubelets on one machine, in namespaces that have no route out.
 #
-#   cluster.sh STATE up IMAGES WORKERS   start it, with the image archives in the directory IMAGES
+#   cluster.sh IMAGES import             unpack the image archives in that directory, and delete them
+#   cluster.sh STATE up IMAGES WORKERS   start the cluster with those images
 #   cluster.sh STATE run COMMAND...      run a program in its network
 #   cluster.sh STATE down                end all its processes; the directory STATE remains
-#
-# A program that `run` has started can also use these:
-#
-#   cluster.sh STATE power-off N         end all processes of worker N at once
-#   cluster.sh STATE power-on N          start worker N again
+#   cluster.sh STATE power-off N         within `run`: end all processes of worker N at once
 #
 # The kubelets authenticate nobody, and all components have the administrator's token. Only the pods
 # are subject to RBAC. It needs cgroup v1.
@@ -16,6 +13,8 @@ set -euo pipefail
 self=$(realpath "$0"); mkdir -p "$1"; state=$(realpath "$1"); verb=$2; shift 2
 CONTROLLERS="cpu cpuacct cpuset memory devices freezer blkio pids systemd"
 API=10.200.0.1
+UNUSED_PLUGINS='"io.containerd.internal.v1.opt", "io.containerd.snapshotter.v1.aufs", "io.containerd.snapshotter.v1.btrfs",
+    "io.containerd.snapshotter.v1.devmapper", "io.containerd.snapshotter.v1.zfs"'
 
 wait_until() { for _ in $(seq 300); do "$@" >/dev/null 2>&1 && return; sleep 1; done; echo "timed out: $*" >&2; exit 1; }
 daemon() { "$@" >>"$logs/$1.log" 2>&1 </dev/null & }
@@ -132,17 +131,15 @@ power_on() {
     ip link set "worker-$1" master workers up
     ip route replace "10.244.$1.0/24" via "10.200.0.1$1"
     ip route add 10.96.0.0/16 via "10.200.0.1$1" metric "$1" 2>/dev/null || true
-    wait_until enter "worker-$1" ctr version
-    if [ ! -e "$state/worker-$1/loaded" ]; then
-        for archive in "$state"/images/*.tar; do enter "worker-$1" ctr -n k8s.io images import "$archive" >/dev/null; done
-        touch "$state/worker-$1/loaded"
-    fi
     wait_until kubectl wait --for=condition=Ready "node/worker-$1" --timeout=1s
 }
 
 worker() {
     local n=$1 home=$state/worker-$1; logs=$home
     mkdir -p "$home"/{lib,log,cni,flags}; cd "$home"; confine; hostname "worker-$n"
+    # The workers share the files of the images, but not the databases.
+    cp --archive --link "$state/images/containerd" lib || cp --archive --remove-destination "$state/images/containerd" lib
+    (cd "$state/images"; find containerd -name '*.db' -exec cp --remove-destination --parents {} "$home/lib" \;)
     mount --bind lib /var/lib; mount --bind log /var/log; mount --bind /dev/null /dev/kmsg
     # Outside a user namespace, the kubelet insists on these values, so it is shown private files that have them.
     for each in vm/overcommit_memory=1 vm/panic_on_oom=0 kernel/panic=10 kernel/panic_on_oops=1 \
@@ -157,8 +154,7 @@ worker() {
         "hairpinMode": true, "ipam": {"type": "host-local", "subnet": "10.244.'$n'.0/24"}}]}' > cni/pods.conflist
     cat > containerd.toml <<END
 version = 2
-disabled_plugins = ["io.containerd.internal.v1.opt", "io.containerd.snapshotter.v1.aufs", "io.containerd.snapshotter.v1.btrfs",
-    "io.containerd.snapshotter.v1.devmapper", "io.containerd.snapshotter.v1.zfs"]
+disabled_plugins = [$UNUSED_PLUGINS]
 [plugins."io.containerd.grpc.v1.cri"]
 sandbox_image = "localhost/pause:1"
 restrict_oom_score_adj = true
@@ -195,7 +191,7 @@ oomScoreAdj: 0
 conntrack: {maxPerCore: 0, min: 0, tcpEstablishedTimeout: 0s, tcpCloseWaitTimeout: 0s}
 END
     daemon containerd --config containerd.toml
-    wait_until test -e loaded
+    wait_until ctr version
     daemon kubelet --config kubelet.yaml --kubeconfig "$state/kubeconfig" --node-ip "10.200.0.1$n" \
         --node-labels "topology.kubernetes.io/zone=zone-$(((n - 1) % 3 + 1))"
     wait_until kubectl get "node/worker-$n"
@@ -203,13 +199,28 @@ END
     exec catatonit -P
 }
 
+# Unpacking the images takes minutes, so it is done once for all workers and clusters.
+import_images() {
+    logs=$state; cd "$state"; mount -t tmpfs tmpfs /run
+    printf 'version = 2\ndisabled_plugins = [%s, "io.containerd.grpc.v1.cri"]\n' "$UNUSED_PLUGINS" > containerd.toml
+    daemon containerd --config containerd.toml --root "$state/containerd"
+    wait_until ctr version
+    for archive in *.tar; do ctr -n k8s.io images import "$archive" >/dev/null; rm "$archive"; done
+    kill $!; wait
+    touch imported
+}
+
 case $verb in
+import) exec unshare --net --mount --pid --fork --kill-child --mount-proc "$self" "$state" _import ;;
+_import) import_images ;;
 up)
     [ ! -e "$state/control.pid" ] || { echo "$state has been used; choose a new directory" >&2; exit 2; }
     ln -sT "$(realpath "$1")" "$state/images"
     isolate control "kubelet-test-$$" _control
     wait_until test -e "$state/control.ready"
-    for n in $(seq "$2"); do inside "$self" "$state" power-on "$n" & started+=($!); done
+    # On a busy machine, the whole cluster would otherwise get the CPU time of one other process.
+    echo 10240 > "$(head -n 1 "$state/control.cgroups")/cpu.shares"
+    for n in $(seq "$2"); do inside "$self" "$state" _power-on "$n" & started+=($!); done
     for each in "${started[@]}"; do wait "$each"; done
     ;;
 run) inside "$@" ;;
@@ -220,7 +231,7 @@ down)
     touch "$state/stopped" ;;
 _control) control ;;
 _worker) worker "$1" ;;
-power-on) power_on "$1" ;;
+_power-on) power_on "$1" ;;
 power-off) ip link set "worker-$1" down; ip route delete 10.96.0.0/16 metric "$1" || true; kill -KILL "$(first_process "worker-$1")" ;;
-*) sed -n '2,11s/^# //p' "$self" >&2; exit 2 ;;
+*) sed -n '2,8s/^# //p' "$self" >&2; exit 2 ;;
 esac

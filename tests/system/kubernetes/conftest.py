@@ -2,13 +2,14 @@
 
 import os
 import shutil
+import subprocess
 from collections.abc import Iterator
 from importlib import metadata
 from pathlib import Path
 
 import pytest
 from tests.compat.upgrade.release import install_release
-from tests.system.kubernetes.programs import IMAGE, find_program
+from tests.system.kubernetes.programs import CLUSTER_SCRIPT, IMAGE, build_search_path, find_program
 
 from container_image import ImageStore, find_missing_requirement, open_image_store
 
@@ -29,9 +30,11 @@ def images(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
     kept = os.environ.get("KUBERNETES_IMAGES")
     directory = Path(kept or tmp_path_factory.mktemp("images")).absolute()
     directory.mkdir(exist_ok=True)
-    if not (directory / "pause.tar").exists():
+    if not (directory / "imported").exists():
         with open_image_store(tmp_path_factory.mktemp("image-store")) as store:
             _write_archives(store, directory)
+        environment = os.environ | {"PATH": build_search_path()}
+        subprocess.run([CLUSTER_SCRIPT, directory, "import"], env=environment, check=True)
     yield directory
     if not kept:
         shutil.rmtree(directory)

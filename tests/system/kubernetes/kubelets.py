@@ -14,12 +14,11 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 import pytest
-from tests.system.kubernetes.programs import build_search_path, run, wait_until
+from tests.system.kubernetes.programs import CLUSTER_SCRIPT, build_search_path, run, wait_until
 
 WORKERS = 4
 NAMESPACE = "mail"
 DOMAIN = f"{NAMESPACE}.svc.cluster.local"
-_SCRIPT = Path(__file__).with_name("cluster.sh")
 _STATE_VARIABLE = "KUBERNETES_STATE"
 
 
@@ -122,7 +121,7 @@ class Kubernetes:
 
     async def power_off(self, worker: str) -> None:
         """End all processes of a worker at once."""
-        await run(_SCRIPT, self._state, "power-off", worker.removeprefix("worker-"))
+        await run(CLUSTER_SCRIPT, self._state, "power-off", worker.removeprefix("worker-"))
 
     def choose_next_address(self, worker: str, address: str) -> None:
         """Make a worker give a free address to its next pod, as other network plugins do."""
@@ -153,11 +152,11 @@ def _run_in_new_cluster(test: str, images: Path, directory: Path) -> None:
     control = functools.partial(subprocess.run, env=environment)
     options = ("-q", "--capture=no", "--tb=short", f"--basetemp={directory}/t")
     try:
-        control([_SCRIPT, state, "up", images, str(WORKERS)], check=True)
-        result = control([_SCRIPT, state, "run", sys.executable, "-m", "pytest", *options, test])
+        control([CLUSTER_SCRIPT, state, "up", images, str(WORKERS)], check=True)
+        result = control(
+            [CLUSTER_SCRIPT, state, "run", sys.executable, "-m", "pytest", *options, test]
+        )
     finally:
-        control([_SCRIPT, state, "down"], check=True)
-        # Each worker has its own copy of the images.
-        subprocess.run(["rm", "-rf", *state.glob("worker-*/lib/containerd")], check=True)
+        control([CLUSTER_SCRIPT, state, "down"], check=True)
     if result.returncode:
         pytest.fail("the test failed in its cluster; see the captured output", pytrace=False)

@@ -13,6 +13,7 @@ import pytest
 
 ROOT = Path(__file__).parents[3]
 CHART = ROOT / "deploy/helm/mailraft"
+CLUSTER_SCRIPT = Path(__file__).with_name("cluster.sh")
 IMAGE = "localhost/mailraft"
 
 

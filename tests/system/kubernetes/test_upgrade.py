@@ -77,7 +77,7 @@ async def _replace_authority(cluster: Kubernetes) -> None:
         await cluster.kubectl("create", "job", step, "--from=cronjob/mailraft-renewal")
         await cluster.kubectl("wait", f"job/{step}", "--for=condition=Complete", "--timeout=5m")
         await cluster.save_secret("mailraft-client-app")
-        for pod in await cluster.get("pods", "--field-selector=status.phase=Running"):
+        for pod in await cluster.get("pods", "--selector=!job-name"):
             await _wait_for_files(cluster, pod)
 
 
