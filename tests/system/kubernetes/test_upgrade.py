@@ -78,22 +78,23 @@ async def _replace_authority(cluster: Kubernetes) -> None:
         await cluster.kubectl("wait", f"job/{step}", "--for=condition=Complete", "--timeout=5m")
         await cluster.save_secret("mailraft-client-app")
         for pod in await cluster.get("pods", "--selector=!job-name"):
-            await _wait_for_files(cluster, pod)
+            for volume in pod["spec"]["volumes"]:
+                if volume["name"].startswith("certs"):
+                    await _wait_for_files(cluster, pod["metadata"]["name"], volume)
 
 
-async def _wait_for_files(cluster: Kubernetes, pod: dict) -> None:
-    """Wait until the kubelet has given a pod the current files of its certificate."""
-    name = pod["metadata"]["name"]
-    [volume] = [each for each in pod["spec"]["volumes"] if each["name"] == "certs"]
+async def _wait_for_files(cluster: Kubernetes, pod: str, volume: dict) -> None:
+    """Wait until the kubelet has given a pod the current files of a certificate."""
+    mount_point = f"/etc/mailraft/{volume['name'].replace('-', '/')}"
     directory = await cluster.save_secret(volume["secret"]["secretName"])
     files = ("ca.crt", "tls.crt")
     expected = "".join((directory / each).read_text() for each in files)
 
     async def is_current() -> bool:
-        paths = [f"/etc/mailraft/certs/{each}" for each in files]
-        return await cluster.kubectl("exec", name, "--", "cat", *paths) == expected
+        paths = [f"{mount_point}/{each}" for each in files]
+        return await cluster.kubectl("exec", pod, "--", "cat", *paths) == expected
 
-    await wait_until(f"{name} has its new files", is_current)
+    await wait_until(f"{pod} has its new files", is_current)
 
 
 async def _restore(cluster: Kubernetes) -> None:
