@@ -21,10 +21,16 @@ from tests.system.kubernetes.programs import CHART, ROOT, run, wait_until
 
 from commands import COMMAND
 from mailraft.cluster.backup.stores.key_file import create_key_file
+from mailraft.wire.feature_levels import OPEN_LEVEL_VARIABLE
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(3600)]
 BACKUP = "--set=backup.existingClaim=backups,backup.keySecret=backup-key"
 OWN_OBJECTS = "--selector=app.kubernetes.io/name=mailraft,app.kubernetes.io/instance=mailraft"
+# The pods of a development version would otherwise stay at the level of the last release.
+OPEN_LEVEL = [
+    f"--set-json={each}.env={json.dumps([{'name': OPEN_LEVEL_VARIABLE, 'value': '1'}])}"
+    for each in ("node", "jobs", "toolbox")
+]
 CLAIM = {
     "apiVersion": "v1",
     "kind": "PersistentVolumeClaim",
@@ -54,7 +60,7 @@ async def test_an_upgrade_and_a_restore_keep_all_mail(cluster: Kubernetes):
 
 
 async def _upgrade(cluster: Kubernetes) -> None:
-    await upgrade(cluster)
+    await upgrade(cluster, *OPEN_LEVEL)
     await cluster.wait_for_ready(SERVER_PODS + 2, *SERVERS, "toolbox", "backup")
     await wait_for_health(cluster)
     await cluster.run_in_toolbox("upgrade", "finalize", "--yes")
@@ -107,7 +113,7 @@ async def _restore(cluster: Kubernetes) -> None:
     await wait_until("the log is archived", is_archived)
     await uninstall(cluster)
     assert "mailraft-ca" in await cluster.kubectl("delete", "pvc,secret", OWN_OBJECTS)
-    await install(cluster, "--wait-for-jobs", TOOLBOX, BACKUP)
+    await install(cluster, "--wait-for-jobs", TOOLBOX, BACKUP, *OPEN_LEVEL)
     await wait_for_health(cluster)
     assert "restorable" in await cluster.run_in_toolbox("backup", "verify")
     await cluster.run_in_toolbox("restore", "cluster", "--requeue")
