@@ -453,6 +453,9 @@ class ImapSource:
             message = f"the certificate of {address} is not valid: {error.verify_message}"
             raise CertificateError(message, hint) from None
         except LoginError as error:
+            # imapclient also raises this error if the connection ends during the login.
+            if isinstance(error.__context__, IMAPClientAbortError):
+                raise UnreachableError(f"cannot connect to {address}: {error}") from None
             raise SettingsError(f"{address} rejected the login of {self._user}: {error}") from None
         except (OSError, IMAPClientError) as error:
             raise UnreachableError(f"cannot connect to {address}: {error}") from None
