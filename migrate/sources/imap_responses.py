@@ -150,8 +150,13 @@ def _take_responses(connection: Any, response_name: str) -> Iterator[list[Any]]:
 
 
 def _examine_as_literal(connection: Any, name: bytes) -> None:
+    # imaplib's method `select` cannot send a literal, so this keeps its state in the same way.
+    connection.untagged_responses = {}
+    connection.is_readonly = True
+    connection.state = "AUTH"
     connection.literal = name
-    _check("EXAMINE", *connection.select(None, readonly=True))
+    _check("EXAMINE", *connection._simple_command("EXAMINE"))
+    connection.state = "SELECTED"
 
 
 def _check(command: str, status: str, text: Sequence[bytes]) -> None:

@@ -51,9 +51,9 @@ class ScriptedImapServer:
     namespaces: str = '(("" "/")) NIL NIL'
     separator: str = "/"
     refused: set[int] = field(default_factory=set)
-    disconnect_after: int = (
-        0  # If this is not 0, each connection is closed after this many commands.
-    )
+    # If this is set, each connection is closed after this many commands. CAPABILITY is not counted,
+    # because its number depends on the version of imaplib.
+    disconnect_after: int | None = None
     context: ssl.SSLContext | None = None  # This context is used for implicit TLS or for STARTTLS.
     raw_list: bytes = b""  # If set, these bytes replace the LIST responses.
     unsolicited: str = ""  # If set, this response follows the responses of every FETCH.
@@ -117,8 +117,9 @@ class _ScriptedConnection:
         while line := self._file.readline():
             tag, _, command = line.decode(errors="surrogateescape").strip().partition(" ")
             self._server.commands.append(command)
-            command_count += 1
-            if self._server.disconnect_after and command_count > self._server.disconnect_after:
+            command_count += command != "CAPABILITY"
+            limit = self._server.disconnect_after
+            if limit is not None and command_count > limit:
                 return
             verb, _, rest = command.removeprefix("UID ").partition(" ")
             failures = self._server.failures.get(verb)

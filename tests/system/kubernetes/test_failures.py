@@ -81,7 +81,9 @@ async def _reuse_address(cluster: Kubernetes) -> None:
 async def _replace_volume(cluster: Kubernetes, node: Pod) -> None:
     claim = f"pvc/data-{node.name}"
     lost_uid = (await cluster.get(claim))["metadata"]["uid"]
-    await cluster.kubectl("delete", claim, f"pod/{node.name}", "--ignore-not-found", "--timeout=10m")
+    await cluster.kubectl(
+        "delete", claim, f"pod/{node.name}", "--ignore-not-found", "--timeout=10m"
+    )
     await _wait_for_recovery(cluster)
     assert (await cluster.get(claim))["metadata"]["uid"] != lost_uid
 

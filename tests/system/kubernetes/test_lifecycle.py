@@ -89,7 +89,9 @@ async def test_zones_survive_a_bad_upgrade_and_rollbacks(cluster: Kubernetes):
 
 
 async def _scale(cluster: Kubernetes, count: int, *surplus: str) -> None:
-    staying = [each for each in await cluster.list_ready(*SERVERS) if each.name != "mailraft-node-3"]
+    staying = [
+        each for each in await cluster.list_ready(*SERVERS) if each.name != "mailraft-node-3"
+    ]
     await upgrade(cluster, f"--set=node.replicas={count}")
     for node in surplus:
         await delete_claim(cluster, node)

@@ -68,8 +68,12 @@ async def _replace_authority(cluster: Kubernetes) -> None:
     for step in ("trust", "sign", "forget"):
         await run(*COMMAND, "certs", "rotate", f"--authority={step}", f"--dir={directory}")
         rendering = ("--dry-run=client", "--output=yaml")
-        secret = await cluster.kubectl("create", "secret", "generic", "mailraft-ca", *files, *rendering)
-        await cluster.kubectl("patch", "secret", "mailraft-ca", "--patch-file=/dev/stdin", stdin=secret)
+        secret = await cluster.kubectl(
+            "create", "secret", "generic", "mailraft-ca", *files, *rendering
+        )
+        await cluster.kubectl(
+            "patch", "secret", "mailraft-ca", "--patch-file=/dev/stdin", stdin=secret
+        )
         await cluster.kubectl("create", "job", step, "--from=cronjob/mailraft-renewal")
         await cluster.kubectl("wait", f"job/{step}", "--for=condition=Complete", "--timeout=5m")
         await cluster.save_secret("mailraft-client-app")

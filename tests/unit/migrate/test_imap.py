@@ -183,15 +183,18 @@ def test_lost_connection_is_reopened() -> None:
     """
     messages = {uid: ScriptedMessage(b"%d" % uid) for uid in range(1, 50)}
     with ScriptedImapServer(
-        {"INBOX": ScriptedMailbox(messages)}, disconnect_after=5
+        {"INBOX": ScriptedMailbox(messages)}, disconnect_after=3
     ).run() as server:
         source = open_source(server)
         items = [each for each in source if isinstance(each, SourceMessage)]
         assert [each.read() for each in items] == [mail.raw for mail in messages.values()]
-        server.disconnect_after = 2
+        server.disconnect_after = 1
         with pytest.raises(UnreachableError, match="lost twice"):
             list(source)
         source.close()
+        server.disconnect_after = 0  # The end of a connection is not a rejected password.
+        with pytest.raises(UnreachableError, match="cannot connect"):
+            read_items(server)
     with pytest.raises(UnreachableError, match="cannot connect"):
         read_items(server)
 

@@ -142,7 +142,7 @@ def test_disconnection_at_a_damaged_body() -> None:
             with pytest.raises(CorpusError, match="disconnects"):
                 two.read()
             assert three.read() == b"3"
-            server.disconnect_after = 2
+            server.disconnect_after = 1
             with pytest.raises(UnreachableError, match="lost twice"):
                 one.read()
 
