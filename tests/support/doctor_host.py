@@ -6,9 +6,10 @@ import datetime as dt
 import json
 import shutil
 import time
+import urllib.error
 import urllib.request
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -173,8 +174,13 @@ class InstalledHost:
         """Return a page of a process's monitoring endpoint, or "" if the request fails."""
         opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
         url = f"http://{self.values[name]['metrics_address']}{path}"
-        with suppress(OSError), opener.open(url, timeout=10) as response:
-            return response.read().decode()
+        try:
+            with opener.open(url, timeout=10) as response:
+                return response.read().decode()
+        except urllib.error.HTTPError as error:
+            error.close()
+        except OSError:
+            pass
         return ""
 
     def kill_all(self) -> None:

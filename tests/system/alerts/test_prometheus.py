@@ -12,6 +12,7 @@ import asyncio
 import json
 import shutil
 import subprocess
+import urllib.error
 import urllib.parse
 import urllib.request
 from collections.abc import AsyncIterator, Iterator
@@ -51,8 +52,12 @@ class Prometheus:
     def query_api(self, path: str, **parameters: str) -> Any:
         """Call an API endpoint and return its data. Raise OSError if the query is rejected."""
         url = f"http://{self._address}/api/v1/{path}?{urllib.parse.urlencode(parameters)}"
-        with urllib.request.urlopen(url, timeout=10) as response:
-            body = json.load(response)
+        try:
+            with urllib.request.urlopen(url, timeout=10) as response:
+                body = json.load(response)
+        except urllib.error.HTTPError as error:
+            error.close()
+            raise
         assert body["status"] == "success", body
         return body["data"]
 
