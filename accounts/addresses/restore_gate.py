@@ -23,7 +23,7 @@ from typing import Final
 
 from mailraft.accounts.domains.cache import READ_DEADLINE_S, DomainCache
 from mailraft.client import AsyncClient, Consistency, errors
-from mailraft.common.concurrency import run_concurrently
+from mailraft.common.concurrency import run_concurrently, wait_shielded
 from mailraft.v1 import account_pb2, common_pb2, login_pb2
 from mailraft.wire import feature_levels
 
@@ -69,8 +69,8 @@ class _SharedRead[T]:
     async def refresh(self) -> T:
         """Return the result of a read that has begun after this call. Raises MailraftError."""
         if self._task is not None:
-            await asyncio.shield(self._task)
-        await asyncio.shield(self._task or self._start())
+            await wait_shielded(self._task)
+        await wait_shielded(self._task or self._start())
         if self._failure is not None:
             raise self._failure.with_traceback(None)
         assert self.value is not None

@@ -31,6 +31,7 @@ from mailraft.accounts.domains.records import (
 )
 from mailraft.accounts.domains.table import AddressOverrides, DomainTable
 from mailraft.client import AsyncClient, Consistency, ObjectType, errors
+from mailraft.common.concurrency import wait_shielded
 from mailraft.common.pacing import Pacer
 from mailraft.v1 import document_pb2
 from mailraft.wire import feature_levels, limits
@@ -89,7 +90,7 @@ class DomainCache:
                 break
             refresh = self._refresh or self._start_refresh()
             started_s = self._started_s
-            await asyncio.shield(refresh)
+            await wait_shielded(refresh)
             if started_s >= required_s:
                 break
             if self.failure is not None:

@@ -15,6 +15,7 @@ from typing import Any
 from mailraft.client.content import Upload
 from mailraft.client.settings import ClientSettings
 from mailraft.client.watching import AccountWatchProgress
+from mailraft.common.concurrency import wait_shielded
 from mailraft.router.aio import uploads
 from mailraft.router.aio.dispatch import Dispatcher
 from mailraft.router.aio.interrupt import InterruptibleWait
@@ -165,7 +166,7 @@ class Transport:
                 )
             try:
                 async with asyncio.timeout(end_s - time.monotonic()):
-                    await asyncio.shield(self._connecting)
+                    await wait_shielded(self._connecting)
             except TimeoutError:
                 targets = ", ".join(self._settings.targets)
                 raise errors.UnavailableError(

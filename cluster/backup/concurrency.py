@@ -9,6 +9,8 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import AbstractContextManager, ExitStack, asynccontextmanager, suppress
 from typing import TYPE_CHECKING
 
+from mailraft.common.concurrency import wait_shielded
+
 if TYPE_CHECKING:
     from mailraft.cluster.backup.format.store import BackupStore
 
@@ -30,7 +32,7 @@ async def call_in_thread[T](function: Callable[..., T], *arguments: object) -> T
     """Call a function in a thread, and wait for its end even if the caller is cancelled."""
     call = asyncio.get_running_loop().run_in_executor(None, function, *arguments)
     try:
-        return await asyncio.shield(call)
+        return await wait_shielded(call)
     except asyncio.CancelledError:
         # A thread cannot be cancelled, and the caller's cleanup must not run concurrently with it.
         while not call.done():

@@ -21,6 +21,7 @@ from cachetools import LRUCache
 
 from mailraft.accounts.scripts.store import ACTIVE_DOCUMENT, SCRIPTS_MAX, SCRIPTS_PREFIX
 from mailraft.client import AsyncClient, Consistency, errors
+from mailraft.common.concurrency import wait_shielded
 from mailraft.gateway.filtering.scheduler import Clock, ScriptScheduler, limit_wait
 from mailraft.sieve import Script, ScriptError, compile_script, posix_regex
 from mailraft.sieve.errors import Position
@@ -208,7 +209,7 @@ class ScriptCache:
             self._compiling[key] = task
             task.add_done_callback(lambda _: self._forget_task(key))
         async with limit_wait():
-            return await asyncio.shield(self._compiling[key])
+            return await wait_shielded(self._compiling[key])
 
     async def _compile_in_thread(self, account_id: str, key: _ScriptKey, source: bytes) -> Script:
         def compile_timed(clock: Clock) -> tuple[Script, int, float]:

@@ -10,6 +10,7 @@ from typing import Final
 
 from mailraft.client import AsyncClient, Consistency, IntegrityError, MailboxRole
 from mailraft.client.paths import split_paths
+from mailraft.common.concurrency import wait_shielded
 from mailraft.common.errors import CorpusError
 from mailraft.migrate.comparison.differences import DifferenceKind
 from mailraft.migrate.comparison.digests import ContentDigests
@@ -72,7 +73,7 @@ class ComparedListings:
             await self._read_mailbox(folder, mailbox.id)
         reading = asyncio.ensure_future(asyncio.to_thread(self._read_source, source))
         try:
-            await asyncio.shield(reading)
+            await wait_shielded(reading)
         except asyncio.CancelledError:  # The source must stay open until the thread ends.
             self._interrupted.set()
             await asyncio.gather(reading, return_exceptions=True)

@@ -6,6 +6,7 @@ import asyncio
 import threading
 from collections.abc import Callable, Iterator
 
+from mailraft.common.concurrency import wait_shielded
 from mailraft.migrate.sources.source import ImportSource, SourceItem
 
 
@@ -26,7 +27,7 @@ class ThreadedSource:
         """Call a function that reads the source in a thread, and return its result."""
         reading = asyncio.ensure_future(asyncio.to_thread(read))
         try:
-            return await asyncio.shield(reading)
+            return await wait_shielded(reading)
         except asyncio.CancelledError:  # The state must stay open until the thread ends.
             self._interrupted.set()
             await asyncio.gather(reading, return_exceptions=True)

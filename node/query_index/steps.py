@@ -9,6 +9,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Generator
 from contextlib import suppress
 
+from mailraft.common.concurrency import wait_shielded
 from mailraft.node.mailstore.queries.text_conditions import Pause
 
 type Steps[Result] = Generator[Pause, None, Result]
@@ -32,7 +33,7 @@ async def run_in_thread[Result](function: Callable[[], Result]) -> Result:
     """
     future = asyncio.get_running_loop().run_in_executor(None, function)
     try:
-        return await asyncio.shield(future)
+        return await wait_shielded(future)
     finally:
         while not future.done():
             with suppress(asyncio.CancelledError):

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 import grpc
 from google.protobuf.message import Message
 
+from mailraft.common.concurrency import wait_shielded
 from mailraft.router.aio.tunnel import ClientTunnel
 from mailraft.router.core.failures import ConnectFailedError
 from mailraft.router.core.loads import NodeLoads
@@ -242,7 +243,7 @@ class NodeConnection:
         limit_s = CONNECT_TIMEOUT_S if timeout_s is None else min(timeout_s, CONNECT_TIMEOUT_S)
         try:
             async with asyncio.timeout(limit_s):
-                await asyncio.shield(self._connecting)
+                await wait_shielded(self._connecting)
         except TimeoutError:
             self._loads.mark_suspect(self.address)
             raise ConnectFailedError(f"the connection to {self.address} timed out") from None

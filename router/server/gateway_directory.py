@@ -13,6 +13,7 @@ import time
 from contextlib import suppress
 from typing import Final
 
+from mailraft.common.concurrency import wait_shielded
 from mailraft.router.aio.nodes import AsyncClusterView
 from mailraft.router.aio.pool import ConnectionPool
 from mailraft.router.core.map_refresh import GET_MAP
@@ -78,7 +79,7 @@ class GatewayDirectory:
 
     async def probe(self, address: str) -> errors.MailraftError | None:
         """Return the error of a trivial call to a listener, which concurrent callers share."""
-        return await asyncio.shield(self._start_probe(address))
+        return await wait_shielded(self._start_probe(address))
 
     async def close(self) -> None:
         tasks = [each for each in (self._refreshing, *self._probes.values()) if each is not None]

@@ -9,6 +9,7 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import replace
 
+from mailraft.common.concurrency import wait_shielded
 from mailraft.internal.v1 import command_pb2, record_pb2
 from mailraft.node.common.interfaces import View
 from mailraft.node.mailstore.accounts import incarnations
@@ -232,7 +233,7 @@ class PasswordCheckHandler:
                 held = resources.pop_all()
                 hashing.add_done_callback(lambda _: held.close())
                 hashing.add_done_callback(report)
-            return await asyncio.shield(hashing)
+            return await wait_shielded(hashing)
 
 
 class _LoginSuccessCache:

@@ -43,12 +43,12 @@ class InstalledEnvironment:
         self.directory = directory
         self.variables = {"PATH": os.defpath, "HOME": str(directory), **variables}
 
-    def install(self, wheel: Path, extras: str) -> None:
+    def install(self, wheel: Path, extras: str, python: str = sys.executable) -> None:
         """Create the environment. `extras` is a list with commas, and may be empty."""
         environment = self.directory / "venv"
         requirement = f"{wheel}[{extras}]" if extras else str(wheel)
         constraints = f"--constraints={ROOT / 'requirements.lock'}"
-        self._run_uv("venv", f"--python={sys.executable}", str(environment))
+        self._run_uv("venv", f"--python={python}", str(environment))
         self._run_uv("pip", "install", f"--python={environment}", constraints, requirement)
 
     async def run(self, program: str, *arguments: str, stdin: str = "", status: int = 0) -> str:

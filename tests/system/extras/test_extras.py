@@ -8,6 +8,7 @@ import base64
 import json
 import os
 import re
+import shutil
 import tomllib
 from contextlib import asynccontextmanager
 
@@ -32,6 +33,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(300), pytest.mark.asyncio(lo
 
 PASSWORD = "a long password of the test"  # noqa: S105
 MESSAGE = "Subject: Lunch\r\n\r\nAt noon?\r\n"
+NEWEST_PYTHON = "python3.15"
 DOMAINS = 'domains = ["example.org"]'
 CLIENT_PROGRAM = """
 import os, sys
@@ -76,13 +78,13 @@ async def cluster(tmp_path_factory):
 def install(wheel, cluster, tmp_path):
     """Return a function that installs the wheel with some extras."""
 
-    def install_extras(extras):
+    def install_extras(extras, **options):
         variables = {
             "MAILRAFT_SERVER": cluster.router_address,
             "MAILRAFT_CERTS": str(cluster.certs_folder),
         }
         environment = InstalledEnvironment(tmp_path, variables)
-        environment.install(wheel, extras)
+        environment.install(wheel, extras, **options)
         return environment
 
     return install_extras
@@ -135,6 +137,17 @@ async def test_base_package(install):
     await environment.run_command("protos api")
     assert (environment.directory / "api/mailraft/v1/account.proto").is_file()
     assert "'mailraft[cli]'" in await environment.run_command("cluster status", status=2)
+
+
+async def test_newest_python(install, cluster):
+    """Everything but a storage node runs on the Python for which rocksdict has no wheel."""
+    if not (python := shutil.which(NEWEST_PYTHON)):
+        pytest.skip(f"{NEWEST_PYTHON} is not installed")
+    environment = install("web,jmap,sso,s3", python=python)
+    await environment.import_modules("client", "router", "accounts", "migrate", "web")
+    assert "At noon?" in await environment.run("python", "-c", CLIENT_PROGRAM, "new@example.org")
+    await environment.run_command("cluster status")
+    await log_in_at_gateway(environment, cluster)
 
 
 async def test_cli(install):
