@@ -55,6 +55,8 @@ def log_in(address: str, user: str, password: str) -> Iterator[imaplib.IMAP4]:
     """Yield an authenticated IMAP connection, which the server may close."""
     host, port = address.split(":")
     imap = imaplib.IMAP4(host, int(port), timeout=DEADLINE_S)
-    with imap.sock, imap.file:
+    try:
         imap.login(user, password)
         yield imap
+    finally:
+        imap.shutdown()

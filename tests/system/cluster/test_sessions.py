@@ -60,14 +60,14 @@ class Clients(ExitStack):
 
     def imap(self, gateway: GatewayProcess, user: str, password: str, *, idle: bool = False) -> Any:
         imap = imaplib.IMAP4(HOST, gateway.ports["imap"], timeout=DEADLINE_S)
-        self.callback(imap.sock.close)
-        self.callback(imap.file.close)
+        self.callback(imap.shutdown)
         imap.login(user, password)
         imap.select("INBOX")
         if idle:
             imap.send(b"a IDLE\r\n")
             assert imap.readline().startswith(b"+")
-        return imap.file
+        # imaplib has read all responses so far, so its buffer is empty.
+        return self.enter_context(imap.sock.makefile("rb"))
 
     def pop3(self, gateway: GatewayProcess, user: str, password: str) -> Any:
         pop = self.enter_context(closing(poplib.POP3(HOST, gateway.ports["pop3"], DEADLINE_S)))

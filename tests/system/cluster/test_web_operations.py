@@ -55,7 +55,8 @@ async def check_password_change(up: dict[str, Any], api: WebVisitor) -> None:
     """Check that a new password closes the IMAP connection that used the old one."""
     with log_in(up["imap"], BOB, PASSWORD) as imap:
         await api.send("PUT", f"/accounts/{BOB}/password", json={"password": "another secret"})
-        assert imap.file.read().startswith(b"* BYE")
+        assert imap.readline().startswith(b"* BYE")
+        assert not imap.read(1)
 
 
 async def test_web_records(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
