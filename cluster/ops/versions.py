@@ -10,7 +10,7 @@ from collections.abc import Iterable, Sequence
 
 from mailraft.cluster.ops.status import ClusterStatus
 from mailraft.v1 import cluster_pb2
-from mailraft.wire import feature_levels
+from mailraft.wire import errors, feature_levels
 
 _ALARMS = ("no-leader", "under-replicated", "replica-stopped", "replica-differs")
 
@@ -34,19 +34,14 @@ def summarize_versions(cluster: ClusterStatus) -> str:
 def describe_next_step(cluster: ClusterStatus) -> str:
     """Describe the next step of an upgrade, or return "" if nothing remains to be done."""
     level = get_enabled_level(cluster)
-    levels = [get_supported_level(each) or 0 for each in cluster.nodes]
-    highest = feature_levels.skip_empty_level(max(levels, default=0))
+    highest = _find_highest_level(cluster)
     if not highest:
         return (
             "upgrade the other nodes: the leader of the meta group is too old to support "
             "feature levels"
         )
     unreachable = [each.node.name for each in cluster.nodes if not each.reachable]
-    behind = [
-        each.node.name
-        for each in cluster.nodes
-        if each.reachable and (get_supported_level(each) or feature_levels.FIRST) < highest
-    ]
+    behind = [each.node.name for each in _list_nodes_below(cluster, highest)]
     if behind:
         return (
             f"upgrade {_join_names(behind)} to {feature_levels.get_first_release(highest)} or newer"
@@ -58,6 +53,25 @@ def describe_next_step(cluster: ClusterStatus) -> str:
     if unreachable:
         return f"{_join_names(unreachable)} is unreachable: start it, or remove it from the cluster"
     return f"mailraft upgrade finalize: enables feature level {highest}"
+
+
+def reject_old_nodes(cluster: ClusterStatus) -> None:
+    """Raise FeatureNotEnabledError if a node lacks a feature level that another node supports.
+
+    An old leader of the meta group cannot make this check, because it knows no higher level.
+    """
+    highest = _find_highest_level(cluster)
+    if highest <= get_enabled_level(cluster):
+        return
+    old = [
+        f"{each.node.name} ({each.node.version}, level {each.feature_level})"
+        for each in _list_nodes_below(cluster, highest)
+    ]
+    if old:
+        raise errors.FeatureNotEnabledError(
+            f"feature level {highest} needs {feature_levels.get_first_release(highest)} or newer "
+            f"on every node; too old: {_join_names(old)}"
+        )
 
 
 def list_downgrade_obstacles(cluster: ClusterStatus) -> Sequence[str]:
@@ -72,6 +86,19 @@ def list_downgrade_obstacles(cluster: ClusterStatus) -> Sequence[str]:
     alarms = [each.message for each in cluster.reply.alarms if each.id.partition("/")[0] in _ALARMS]
     # A downgrade stops one node at a time, so every shard must have all its replicas first.
     return [*unreachable, *alarms]
+
+
+def _find_highest_level(cluster: ClusterStatus) -> int:
+    levels = [get_supported_level(each) or 0 for each in cluster.nodes]
+    return feature_levels.skip_empty_level(max(levels, default=0))
+
+
+def _list_nodes_below(cluster: ClusterStatus, level: int) -> list[cluster_pb2.NodeStatus]:
+    return [
+        each
+        for each in cluster.nodes
+        if each.reachable and (get_supported_level(each) or feature_levels.FIRST) < level
+    ]
 
 
 def _join_names(names: Iterable[str]) -> str:

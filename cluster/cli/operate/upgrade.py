@@ -83,9 +83,12 @@ async def finalize(
 
     Example: mailraft upgrade finalize --yes
     """
-    before = versions.get_enabled_level(await session.fetch_status())
+    cluster = await session.fetch_status()
+    before = versions.get_enabled_level(cluster)
     try:
         after = await session.operator.finalize(validate=True)
+        if after == before:
+            versions.reject_old_nodes(cluster)
         if not dry_run and after > before:
             question = (
                 f"Enable feature level {after}? Nodes can then not be downgraded to a version "

@@ -141,6 +141,22 @@ def test_a_leader_that_is_too_old_is_reported(fake: FakeCluster) -> None:
     assert "runs a version without feature levels" in result.stderr
 
 
+@pytest.mark.parametrize("option", ["--yes", "--dry-run"])
+def test_finalize_fails_if_an_old_node_leads(fake: FakeCluster, monkeypatch, option) -> None:
+    """An old leader of the meta group sees nothing to raise, but the command names the old nodes."""
+
+    async def keep_level(*_: object, **__: object) -> int:
+        return 8
+
+    monkeypatch.setattr(fake, "finalize", keep_level)
+    fake.set_levels(10, 8, 8)
+    result = run("upgrade", "finalize", option)
+    assert result.exit_code == ExitCode.FAILED
+    assert "too old: n2 (1.0.0, level 8), n3 (1.0.0, level 8)" in result.stderr
+    fake.set_levels(8, 8, 8)
+    assert first_line("upgrade", "finalize", option).endswith("feature level 8→8")
+
+
 def test_mixed_versions_are_an_unfinished_upgrade(fake: FakeCluster) -> None:
     """Nodes on different versions count as an unfinished upgrade, even at the same feature
     level.
