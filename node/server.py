@@ -100,6 +100,7 @@ from mailraft.node.peers.agreement import Digests
 from mailraft.node.peers.clocks import PeerClocks, declare_clock_check
 from mailraft.node.peers.digests import DigestExchange
 from mailraft.node.peers.grpc_stream import PEER_OPTIONS
+from mailraft.node.peers.identity import OwnName
 from mailraft.node.peers.incoming import FrameReceiver
 from mailraft.node.peers.listener import PeerListener
 from mailraft.node.peers.positions import PositionExchange
@@ -290,7 +291,7 @@ class NodeServer:
                 maps, runtime, options.credentials, Throttle(self.budget)
             )
             self._snapshot_receiver = SnapshotReceiver(maps, runtime)
-            self._channels = ChannelCache(options.credentials)
+            self._channels = ChannelCache(options.credentials, cluster_id=maps.cluster_id)
             self._positions = PositionExchange(maps, runtime, self._channels)
             # Open the replicas, and the components that detect and repair their damage.
             rebuilds = quarantine.read_reason(directory) is not None
@@ -312,7 +313,9 @@ class NodeServer:
     @cached_property
     def _voting(self) -> VotingMonitor:
         disk = DiskProbe(self._options.data_dir, now_s)
-        return VotingMonitor(self.cluster, self._runtime, disk, self._streams.is_revoked)
+        return VotingMonitor(
+            self.cluster, self._runtime, disk, self._streams.is_revoked, self._channels
+        )
 
     def _new_deletion_log(self) -> DeletionLogWriter:
         options = self._options
@@ -762,6 +765,7 @@ class NodeServer:
             (calls.on_stream_start,),
             admission=AdmissionControl(CALLS_MAX, STREAMS_MAX),
             revoked=self.cluster.revoked,
+            is_callee=OwnName(self.cluster).matches,
         )
         self.admission = interceptor.admission
         return create_server(

@@ -45,18 +45,21 @@ NodeCredentials = AnyCredentials | RelayedCredentials
 class NodeChannels:
     """The channels to the nodes of a cluster, which lead through a router if the credentials do."""
 
-    def __init__(self, credentials: NodeCredentials, options: Options = ()) -> None:
+    def __init__(
+        self, cluster_id: str, credentials: NodeCredentials, options: Options = ()
+    ) -> None:
         self._router = ""
         if isinstance(credentials, RelayedCredentials):
             self._router = credentials.router
             credentials = credentials.credentials
-        self._channels = ChannelCache(credentials, options)
+        self._channels = ChannelCache(credentials, options, cluster_id=cluster_id)
 
     def get(self, node: int, address: str) -> grpc.aio.Channel:
         """Return the channel for a stub that calls the node with this number and address."""
         if not self._router:
-            return self._channels.get(address)
-        return cast("grpc.aio.Channel", _RelayedChannel(self._channels.get(self._router), node))
+            return self._channels.connect(address, node)
+        router = self._channels.connect(self._router)
+        return cast("grpc.aio.Channel", _RelayedChannel(router, node))
 
     async def retain(self, addresses: Iterable[str]) -> None:
         """Close the channels to all nodes except those with the given addresses."""

@@ -159,7 +159,7 @@ class BackupNodeClient:
         Long-running users pass `fetch_map`, which `refresh_map` calls to follow membership changes.
         """
         self.map, self._fetch_map = cluster_map, fetch_map
-        self._channels = NodeChannels(credentials, PEER_OPTIONS)
+        self._channels = NodeChannels(cluster_map.cluster_id, credentials, PEER_OPTIONS)
         self._unresponsive: set[int] = set()  # The nodes whose last call failed.
         # A node serves only one backup read at a time.
         self.read_locks = defaultdict[int, asyncio.Lock](asyncio.Lock)

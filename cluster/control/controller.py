@@ -85,7 +85,7 @@ class Controller:
     ) -> None:
         self._maps, self._meta, self._now_s = maps, meta, now_s
         self._credentials = credentials
-        self._channels = ChannelCache(credentials)
+        self._channels = ChannelCache(credentials, cluster_id=maps.cluster_id)
         self.observation: ClusterObservation | None = None
         self._observations_started = 0  # The number of observations that have been started.
         self._observed = asyncio.Condition()
@@ -148,7 +148,7 @@ class Controller:
         return self._create_stub(peer)
 
     def _create_stub(self, peer: Peer) -> Any:
-        return control_pb2_grpc.ControlServiceStub(self._channels.get(peer.address))
+        return control_pb2_grpc.ControlServiceStub(self._channels.connect(peer.address, peer.node))
 
     def declare_task(self) -> BackgroundTask:
         return BackgroundTask(

@@ -54,7 +54,7 @@ class NodePool:
         ]
         self.names = {node.id: node.name for node in members}  # Removed nodes are excluded.
         self._addresses = {ROUTER: router} | {node.id: node.address for node in cluster_map.nodes}
-        self._channels = NodeChannels(credentials, options)
+        self._channels = NodeChannels(cluster_map.cluster_id, credentials, options)
 
     async def __aenter__(self) -> Self:
         return self

@@ -353,7 +353,7 @@ class AdminClient:
         tried: set[str] = set()
         silent: set[str] = set()
         while True:
-            call = method(self._channels.get(address))
+            call = method(self._channels.connect(address))
             started = time.monotonic()
             timeout_s = max(0.1, min(deadline - started, ATTEMPT_TIMEOUT_S))
             try:

@@ -2,7 +2,8 @@
 
 Every node sends heartbeats to every peer, also while it leads nothing and no mail arrives. An
 acknowledgement has crossed the link in both directions, so one end can judge the link even if the
-other end runs an earlier release.
+other end runs an earlier release. Calls between nodes use other connections than the heartbeats, so
+the check before a node is stopped tests those too.
 """
 
 from __future__ import annotations
@@ -10,19 +11,23 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Iterator
 
+import grpc
 from prometheus_client.core import GaugeMetricFamily, Metric
 from prometheus_client.registry import Collector
 
-from mailraft.internal.v1 import control_pb2
+from mailraft.internal.v1 import control_pb2, inspect_service_pb2, inspect_service_pb2_grpc
 from mailraft.node.admin.disk_probe import DiskProbe
-from mailraft.node.common.interfaces import ClusterView, GroupId
+from mailraft.node.common.interfaces import ClusterView, GroupId, Peer
 from mailraft.node.runtime.loop import Runtime, now_s
+from mailraft.wire import errors
+from mailraft.wire.channels import ChannelCache
 
 # A link is down if an acknowledgement is overdue by this time. A reconnection takes far less.
 LINK_GRACE_S = 4.0
 DISK_HUNG_S = 5.0
 # A peer or a disk that is slower than this cannot keep a leader elected.
 VERIFY_TIMEOUT_S = 1.0
+PING_TIMEOUT_S = 1.5  # Unlike a heartbeat, a call may first have to connect.
 _VERIFY_POLL_S = 0.02
 
 
@@ -35,7 +40,9 @@ class VotingMonitor(Collector):
         runtime: Runtime,
         disk: DiskProbe,
         is_revoked: Callable[[int], bool],
+        channels: ChannelCache,
     ) -> None:
+        self._channels = channels
         self._is_revoked = is_revoked
         self._view = view
         self._runtime = runtime
@@ -53,6 +60,32 @@ class VotingMonitor(Collector):
 
     async def verify(self) -> control_pb2.VotingReport:
         """Test the links and the disk now, so that a fault which has just begun is reported."""
+        report, unreachable = await asyncio.gather(
+            self._test_heartbeats_and_disk(), self._find_unreachable()
+        )
+        for link in report.links:
+            if link.node_id in unreachable:
+                link.up = False
+        return report
+
+    async def _find_unreachable(self) -> set[int]:
+        peers = [each for each in self._view.peers() if each.node != self._view.node]
+        results = await asyncio.gather(*map(self._ping, peers))
+        return {peer.node for peer, responds in zip(peers, results, strict=True) if not responds}
+
+    async def _ping(self, peer: Peer) -> bool:
+        channel = self._channels.connect(peer.address, peer.node)
+        stub = inspect_service_pb2_grpc.InspectServiceStub(channel)
+        request = inspect_service_pb2.PingRequest()
+        try:
+            # The channel may be pausing between two attempts to reach a peer that has restarted.
+            await stub.Ping(request, timeout=PING_TIMEOUT_S, wait_for_ready=True)
+        except grpc.aio.AioRpcError as error:
+            # A node that is overloaded has responded nevertheless, and gives a reason.
+            return bool(errors.from_rpc_error(error).reason)
+        return True
+
+    async def _test_heartbeats_and_disk(self) -> control_pb2.VotingReport:
         self._disk.start()
         self._host.expedite_heartbeats()
         since_s = now_s()

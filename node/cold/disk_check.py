@@ -40,7 +40,7 @@ class DiskCheck:
         peer = next((each for each in self._view.peers() if each.node == node), None)
         if peer is None:
             return f"node {node} is not in the cluster map"
-        stub = control_pb2_grpc.ControlServiceStub(self._channels.get(peer.address))
+        stub = control_pb2_grpc.ControlServiceStub(self._channels.connect(peer.address, peer.node))
         request = control_pb2.ReportRequest(cluster_id=self._view.cluster_id)
         try:
             report = await stub.Report(request, timeout=REPORT_TIMEOUT_S)

@@ -145,7 +145,8 @@ def connect_to_peers(view: ClusterView, channels: ChannelCache) -> AskPeer:
         address = next((each.address for each in view.peers() if each.node == node), None)
         if address is None:
             return pb.ReadProbeResponse(error="it is not in the cluster map")
-        stub = cold_storage_service_pb2_grpc.ColdStorageServiceStub(channels.get(address))
+        channel = channels.connect(address, node)
+        stub = cold_storage_service_pb2_grpc.ColdStorageServiceStub(channel)
         request = pb.ReadProbeRequest(cluster_id=view.cluster_id, from_node=view.node, to_node=node)
         try:
             response: pb.ReadProbeResponse = await stub.ReadProbe(request, timeout=PEER_TIMEOUT_S)

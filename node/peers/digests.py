@@ -248,7 +248,9 @@ class DigestExchange:
         self, peer: Peer, groups: Sequence[GroupId]
     ) -> list[peer_service_pb2.ReplicaDigests]:
         replicas: list[peer_service_pb2.ReplicaDigests] = []
-        stub = peer_service_pb2_grpc.PeerServiceStub(self._channels.get(peer.address))
+        stub = peer_service_pb2_grpc.PeerServiceStub(
+            self._channels.connect(peer.address, peer.node)
+        )
         for offset in range(0, len(groups), GROUPS_MAX):
             queried = groups[offset : offset + GROUPS_MAX]
             request = peer_service_pb2.GetDigestsRequest(

@@ -8,7 +8,7 @@ from typing import Any, Protocol
 import grpc
 
 from mailraft.node.common.interfaces import ClusterView
-from mailraft.wire import feature_levels
+from mailraft.wire import callees, feature_levels
 from mailraft.wire.credentials import SHARED_NODE_NAME
 
 
@@ -104,3 +104,19 @@ async def require_node_certificate(
         await context.abort(
             grpc.StatusCode.PERMISSION_DENIED, "the client certificate is not that of a node"
         )
+
+
+class OwnName:
+    """Recognizes the calls that name this node as their callee (mailraft.wire.callees)."""
+
+    def __init__(self, view: ClusterView) -> None:
+        self._view = view
+        # Nearly every call begins with this, which is much quicker to compare than the address.
+        self._prefix = callees.name_node(view.cluster_id, view.node, "")
+
+    def matches(self, callee: str) -> bool:
+        """Return whether a call names this node, by its cluster and number or by its address."""
+        if callee.startswith(self._prefix):
+            return True
+        addresses = (each.address for each in self._view.peers() if each.node == self._view.node)
+        return any(callees.has_address(callee, each) for each in addresses)

@@ -71,7 +71,9 @@ class PositionExchange:
     async def _query_peer(
         self, peer: Peer, group: GroupId, timeout_s: float
     ) -> ReplicaPosition | None:
-        stub = peer_service_pb2_grpc.PeerServiceStub(self._channels.get(peer.address))
+        stub = peer_service_pb2_grpc.PeerServiceStub(
+            self._channels.connect(peer.address, peer.node)
+        )
         request = peer_service_pb2.GetPositionRequest(
             cluster_id=self._view.cluster_id,
             from_node=self._view.node,

@@ -17,7 +17,7 @@ from mailraft.internal.v1 import raft_pb2
 from mailraft.node.common.interfaces import ClusterView
 from mailraft.node.peers.framing import HELLO_S_MAX
 from mailraft.node.peers.identity import check_certificate_name, get_certificate_names
-from mailraft.wire import errors
+from mailraft.wire import callees, errors
 from mailraft.wire.credentials import (
     CONNECTIONS_MAX,
     AnyCredentials,
@@ -91,4 +91,5 @@ class _RefusingHandler(grpc.GenericRpcHandler):  # type: ignore[type-arg]
         await self._refuse(frames, context)
 
     async def _refuse(self, _requests: Any, context: Any) -> None:
-        await context.abort(grpc.StatusCode.UNAVAILABLE, "the node is looking for its cluster")
+        message = "the node is looking for its cluster"
+        await context.abort(grpc.StatusCode.UNAVAILABLE, message, callees.REDIAL_TRAILERS)

@@ -79,7 +79,9 @@ class RepairClient:
     def _find_stub(self, node: int) -> repair_pb2_grpc.RepairServiceAsyncStub | None:
         for peer in self._view.peers():
             if peer.node == node:
-                return repair_pb2_grpc.RepairServiceStub(self._channels.get(peer.address))
+                return repair_pb2_grpc.RepairServiceStub(
+                    self._channels.connect(peer.address, peer.node)
+                )
         return None
 
 

@@ -89,7 +89,7 @@ class LeaderIndexClient:
             version=database.compute_version(),
             accounts=positions,
         )
-        channel = self._channels.get(leader.address)
+        channel = self._channels.connect(leader.address, leader.node)
         stub = search_index_service_pb2_grpc.SearchIndexServiceStub(channel)
         try:
             response = await stub.ReadIndexChunks(request, timeout=TIMEOUT_S)

@@ -49,6 +49,7 @@ class AsyncClusterView:
         self.pool = pool
         self.balancer = Balancer(cluster_map, pool.loads, zone=zone)
         self.table = self.balancer.table
+        pool.get_callee = self.table.get_callee
         self._refresh = refresh or (lambda: run_query(pool, self._policy.make_query()))
         self._refreshing: asyncio.Task[None] | None = None
         self._policy: MapRefresh = MapRefresh(self.balancer, seeds)
@@ -236,7 +237,10 @@ async def run_query[Result](pool: ConnectionPool, query: ServerQuery[Result]) ->
         outcome: Message | errors.MailraftError
         try:
             node = pool.get_connection(address)
-            outcome = await node.unary(query.method, query.request, FETCH_ATTEMPT_TIMEOUT_S, ())
+            # A router that has taken over the address of a node knows where that node is now.
+            outcome = await node.unary(
+                query.method, query.request, FETCH_ATTEMPT_TIMEOUT_S, (), names_callee=False
+            )
         except errors.MailraftError as error:
             outcome = error
         if query.record(outcome):

@@ -5,18 +5,18 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import AsyncGenerator, Callable, Iterable, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING, Any
 
 import grpc
 from google.protobuf.message import Message
 
 from mailraft.router.aio.tunnel import ClientTunnel
-from mailraft.router.core.failures import ConnectFailedError
+from mailraft.router.core.failures import ConnectFailedError, convert_rpc_error
 from mailraft.router.core.loads import NodeLoads
 from mailraft.router.core.methods import ApiMethod
+from mailraft.wire import callees, errors, tracing
 from mailraft.wire import credentials as wire_credentials
-from mailraft.wire import errors, tracing
 from mailraft.wire.grpc_wakeups import wakeup_socket
 
 if TYPE_CHECKING:
@@ -36,12 +36,25 @@ Metadata = Sequence[tuple[str, str]]
 
 
 class NodeConnection:
-    """One gRPC channel to a node. The outcome of every call is recorded in `loads`."""
+    """One gRPC channel to a node. The outcome of every call is recorded in `loads`.
+
+    `get_callee` returns the callee that calls name, and `redial` is called when another process
+    has refused one (mailraft.wire.callees).
+    """
 
     def __init__(
-        self, address: str, channel: grpc.aio.Channel, loads: NodeLoads, metadata: Metadata = ()
+        self,
+        address: str,
+        channel: grpc.aio.Channel,
+        loads: NodeLoads,
+        metadata: Metadata = (),
+        *,
+        get_callee: Callable[[], str] = str,
+        redial: Callable[[NodeConnection], None] = lambda _: None,
     ) -> None:
         self._metadata = metadata
+        self._get_callee = get_callee
+        self._redial = redial
         self.address = address
         self.calls_in_flight = 0
         self.bytes_in_flight = 0
@@ -64,12 +77,14 @@ class NodeConnection:
         *,
         frequent: bool = False,
         is_large: bool = False,
+        names_callee: bool = True,
     ) -> Message:
         """Make one attempt of a unary call and return the response.
 
         Set `frequent` if similar calls will follow and the call is not made on behalf of another
         caller. The call then uses a tunnel, a long-lived stream that multiplexes unary calls, if
         one is open. With `is_large`, gRPC frees its copy of the request as soon as it is sent.
+        Without `names_callee`, any server at the address may serve the call.
 
         Raises:
             OverloadedError: Too many calls or bytes are in flight, so the request was not sent.
@@ -103,9 +118,8 @@ class NodeConnection:
                     response = await self._call_large(method, request, timeout_s, metadata)
                 else:
                     call = self._get_callable(method)
-                    response = await call(
-                        request, timeout=timeout_s, metadata=(*metadata, *self._metadata)
-                    )
+                    metadata = self._add_metadata(metadata, names_callee=names_callee)
+                    response = await call(request, timeout=timeout_s, metadata=metadata)
             except grpc.aio.AioRpcError as error:
                 raise self.classify_failure(error, started_s) from None
             except errors.MailraftError as error:
@@ -125,7 +139,7 @@ class NodeConnection:
         with self._hold_stream_slot():
             await self._connect(timeout_s)
             call = self._get_callable(method)(
-                request, timeout=timeout_s, metadata=(*metadata, *self._metadata)
+                request, timeout=timeout_s, metadata=self._add_metadata(metadata)
             )
             try:
                 async for response in call:
@@ -148,7 +162,7 @@ class NodeConnection:
                 f"too many streams to {self.address} are open ({self.streams})"
             )
         await self._connect(timeout_s)
-        call = self._get_callable(method)(timeout=timeout_s, metadata=(*metadata, *self._metadata))
+        call = self._get_callable(method)(timeout=timeout_s, metadata=self._add_metadata(metadata))
         self.streams += 1
         call.add_done_callback(self._on_stream_done)
         return call
@@ -157,7 +171,10 @@ class NodeConnection:
         self, error: grpc.aio.AioRpcError, started_s: float | None = None
     ) -> errors.MailraftError:
         """Convert a gRPC error to the node's own error, a ConnectFailedError or a LostError."""
-        return self._loads.record_failure(self.address, errors.from_rpc_error(error), started_s)
+        if callees.is_refusal(error):
+            self._redial(self)
+        converted = convert_rpc_error(self.address, error)
+        return self._loads.record_failure(self.address, converted, started_s)
 
     async def close(self, grace_s: float | None = None) -> None:
         if grace_s is None and self._connecting is not None:
@@ -174,6 +191,10 @@ class NodeConnection:
 
     # ---- internals -------------------------------------------------------------------------------
 
+    def _add_metadata(self, metadata: Metadata, *, names_callee: bool = True) -> Metadata:
+        callee = self._get_callee() if names_callee else ""
+        return (*metadata, *self._metadata, *callees.build_metadata(callee))
+
     async def _call_large(
         self, method: ApiMethod, request: Message, timeout_s: float, metadata: Metadata
     ) -> Message:
@@ -187,7 +208,7 @@ class NodeConnection:
             request_serializer=method.request.SerializeToString,
             response_deserializer=method.response.FromString,
         )
-        call = stub(request, timeout=timeout_s, metadata=(*metadata, *self._metadata))
+        call = stub(request, timeout=timeout_s, metadata=self._add_metadata(metadata))
         try:
             responses: list[Message] = [each async for each in call]
         finally:
@@ -199,7 +220,7 @@ class NodeConnection:
     def _open_tunnel(self) -> None:
         self._tunnel_demand += 1
         if ClientTunnel.is_worthwhile(self._tunnel_demand) and not self._closed:
-            self._tunnel = ClientTunnel(self._channel, self._metadata)
+            self._tunnel = ClientTunnel(self._channel, self._add_metadata(()))
             self._tunnels.add(self._tunnel.task)
             self._tunnel.task.add_done_callback(self._tunnels.discard)
 
@@ -249,7 +270,8 @@ class NodeConnection:
             raise ConnectFailedError(f"the connection to {self.address} timed out") from None
 
     async def _wait_connected(self) -> None:
-        while True:
+        # gRPC raises UsageError for the state of a channel that was replaced in the meantime.
+        while not self._closed:
             state = self._channel.get_state(try_to_connect=True)
             if state is grpc.ChannelConnectivity.READY:
                 return
@@ -259,7 +281,9 @@ class NodeConnection:
             }:
                 self._loads.mark_suspect(self.address)
                 raise ConnectFailedError(f"cannot connect to {self.address}")
-            await self._channel.wait_for_state_change(state)
+            with suppress(grpc.aio.UsageError):
+                await self._channel.wait_for_state_change(state)
+        raise ConnectFailedError(f"the connection to {self.address} was closed")
 
     def _on_connect_done(self, task: asyncio.Task[None]) -> None:
         self._connecting = None
@@ -271,6 +295,7 @@ class ConnectionPool:
     """The connections to all nodes, indexed by address.
 
     `metadata` is added to every call, and `resolve` maps an address to the one that is dialed.
+    The owner sets `get_callee`, which returns the callee that the calls to an address name.
     """
 
     def __init__(
@@ -286,6 +311,8 @@ class ConnectionPool:
         self._nodes: dict[tuple[str, bool], NodeConnection] = {}
         self._stamp = credentials.file_version()
         self._checked_s = float("-inf")
+        self.get_callee: Callable[[str], str] = lambda _: ""
+        self._redials = callees.RedialLimiter()
         self._closing: set[asyncio.Task[None]] = set()
 
     def get_connection(self, address: str, *, streams: bool = False) -> NodeConnection:
@@ -305,9 +332,26 @@ class ConnectionPool:
                 self._resolve(address), self._credentials, options
             )
             connection = self._nodes[address, streams] = NodeConnection(
-                address, channel, self.loads, self._metadata
+                address,
+                channel,
+                self.loads,
+                self._metadata,
+                get_callee=lambda: self.get_callee(address),
+                redial=self._redial,
             )
         return connection
+
+    def _redial(self, connection: NodeConnection) -> None:
+        """Replace a connection that is still in use, so that its host name is resolved again."""
+        keys = [key for key, each in self._nodes.items() if each is connection]
+        if keys and self._redials.try_redial(connection.address):
+            self._retire(keys)
+
+    def _retire(self, keys: Iterable[tuple[str, bool]]) -> None:
+        for key in keys:
+            task = asyncio.create_task(self._nodes.pop(key).close(OLD_CONNECTION_GRACE_S))
+            self._closing.add(task)
+            task.add_done_callback(self._closing.discard)
 
     def _reload_certificates(self) -> None:
         """Switch to new channels if the certificates have changed.
@@ -321,25 +365,20 @@ class ConnectionPool:
         stamp = self._credentials.file_version()
         if not stamp or stamp == self._stamp:
             return
-        old, self._nodes, self._stamp = self._nodes, {}, stamp
-        for get_connection in old.values():
-            task = asyncio.create_task(get_connection.close(OLD_CONNECTION_GRACE_S))
-            self._closing.add(task)
-            task.add_done_callback(self._closing.discard)
+        self._stamp = stamp
+        self._retire(list(self._nodes))
 
     async def retain(self, addresses: Iterable[str]) -> None:
         """Close the idle connections to all nodes that are not in `addresses`."""
         kept = set(addresses)
-        for key, get_connection in list(self._nodes.items()):
-            if (
-                get_connection.address not in kept
-                and not get_connection.calls_in_flight
-                and not get_connection.streams
-            ):
+        for key, connection in list(self._nodes.items()):
+            is_idle = not connection.calls_in_flight and not connection.streams
+            # Another connection may have been replaced while the previous one was being closed.
+            if connection.address not in kept and is_idle and self._nodes.get(key) is connection:
                 del self._nodes[key]
-                await get_connection.close()
+                await connection.close()
 
     async def close(self) -> None:
         nodes, self._nodes = self._nodes, {}
-        for get_connection in nodes.values():
-            await get_connection.close()
+        for connection in nodes.values():
+            await connection.close()

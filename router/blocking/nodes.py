@@ -18,7 +18,7 @@ from mailraft.router.core import node_probe
 from mailraft.router.core.attempts import ReplicaTarget
 from mailraft.router.core.balancer import Balancer
 from mailraft.router.core.call import AttemptPlan, RoutedCall
-from mailraft.router.core.failures import CLIENT_CLOSED
+from mailraft.router.core.failures import CLIENT_CLOSED, convert_rpc_error
 from mailraft.router.core.leader_probe import PROBE_PAUSE_FIRST_S, PROBE_TIMEOUT_S, LeaderProbe
 from mailraft.router.core.loads import NodeLoads
 from mailraft.router.core.map_refresh import (
@@ -34,8 +34,8 @@ from mailraft.router.core.methods import ApiMethod, Route
 from mailraft.router.core.placeholder_map import make_placeholder_map
 from mailraft.router.core.table import ClusterTopology, WrongClusterError
 from mailraft.v1 import cluster_pb2
+from mailraft.wire import callees, errors, tracing
 from mailraft.wire import credentials as wire_credentials
-from mailraft.wire import errors, tracing
 from mailraft.wire.channels import CALLS_END_S
 from mailraft.wire.metadata import EPOCH_KEY
 from mailraft.wire.probe import probe_servers
@@ -67,8 +67,9 @@ class BlockingClusterView:
         self._callables: dict[tuple[str, str], Any] = {}
         self._file_version = credentials.file_version()
         self._certificates_checked_s = -math.inf
-        # These channels have an earlier certificate. The value is the time at which to close one.
+        # These channels have been replaced. The value is the time at which to close one.
         self._retired: dict[grpc.Channel, float] = {}
+        self._redials = callees.RedialLimiter()
         self._balancer: Balancer | None = None
         self._map_refresh: MapRefresh | None = None
         # The key is a shard and its leader's address. A probe lives while a call waits for it.
@@ -112,14 +113,16 @@ class BlockingClusterView:
         For a client-streaming method, `request` is an iterator. Failures raise grpc.RpcError.
         """
         return self._get_callable(address, method)(
-            request, timeout=timeout_s, metadata=self._make_metadata()
+            request, timeout=timeout_s, metadata=self._make_metadata(address)
         )
 
     def classify_failure(self, address: str, error: grpc.RpcError) -> errors.MailraftError:
         """Convert the gRPC error of an attempt to a MailraftError and update the node's health."""
         if self._closed:
             return errors.FailedPreconditionError(CLIENT_CLOSED)
-        return self._loads.record_failure(address, errors.from_rpc_error(error))
+        if callees.is_refusal(error):
+            self._redial(address)
+        return self._loads.record_failure(address, convert_rpc_error(address, error))
 
     def refresh_map(self, timeout_s: float = REFRESH_TIMEOUT_S) -> None:
         """Install a newer cluster map if a server has one; otherwise keep the current map.
@@ -173,9 +176,19 @@ class BlockingClusterView:
 
     # ---- waiting for a response ------------------------------------------------------------------
 
-    def _call_unary(self, address: str, method: ApiMethod, request: Any, timeout_s: float) -> Any:
+    def _call_unary(
+        self,
+        address: str,
+        method: ApiMethod,
+        request: Any,
+        timeout_s: float,
+        *,
+        names_callee: bool = True,
+    ) -> Any:
+        stub = self._get_callable(address, method)
+        metadata = self._make_metadata(address if names_callee else "")
         try:
-            response = self.invoke(address, method, request, timeout_s)
+            response = stub(request, timeout=timeout_s, metadata=metadata)
         except grpc.RpcError as error:
             raise self.classify_failure(address, error) from None
         self._loads.record_response(address)
@@ -184,7 +197,7 @@ class BlockingClusterView:
     def _start_unary(self, address: str, method: ApiMethod, request: Any, timeout_s: float) -> Any:
         """Start a unary call and return its grpc.Future, which the caller can cancel."""
         return self._get_callable(address, method).future(
-            request, timeout=timeout_s, metadata=self._make_metadata()
+            request, timeout=timeout_s, metadata=self._make_metadata(address)
         )
 
     def _wait_for_response(self, address: str, future: Any, timeout_s: float | None = None) -> Any:
@@ -293,6 +306,18 @@ class BlockingClusterView:
         for channel in channels:
             channel.close()
 
+    def _redial(self, address: str) -> None:
+        """Replace the channels to an address, so that its host name is resolved again."""
+        with self._lock:
+            if self._redials.try_redial(address):
+                self._retire([key for key in self._channels if key[0] == address])
+
+    def _retire(self, keys: Sequence[tuple[str, bool]]) -> None:
+        """Send no further calls over some channels. The caller holds the lock."""
+        for key in keys:
+            self._retired[self._channels.pop(key)] = time.monotonic() + CALLS_END_S
+        self._callables.clear()
+
     def _reload_certificates(self) -> None:
         """Use new channels if the certificates have changed. Running calls keep the old ones."""
         now_s = time.monotonic()
@@ -303,9 +328,7 @@ class BlockingClusterView:
             file_version = self._credentials.file_version()
             if file_version and file_version != self._file_version:
                 self._file_version = file_version
-                self._retired.update(dict.fromkeys(self._channels.values(), now_s + CALLS_END_S))
-                self._channels.clear()
-                self._callables.clear()
+                self._retire(list(self._channels))
             expired = [channel for channel, end_s in self._retired.items() if end_s <= now_s]
             for channel in expired:
                 del self._retired[channel]
@@ -335,10 +358,13 @@ class BlockingClusterView:
                 )
             return stub
 
-    def _make_metadata(self) -> Sequence[tuple[str, str]]:
-        balancer = self._balancer
-        epoch = 0 if balancer is None else balancer.table.epoch
-        return (*(((EPOCH_KEY, str(epoch)),) if epoch else ()), *tracing.build_metadata())
+    def _make_metadata(self, address: str) -> Sequence[tuple[str, str]]:
+        """Return the metadata of a call to the node at an address, or to any server for ""."""
+        topology = self.known_topology
+        if topology is None or not topology.epoch:
+            return tracing.build_metadata()
+        callee = callees.build_metadata(topology.callees.get(address, ""))
+        return ((EPOCH_KEY, str(topology.epoch)), *callee, *tracing.build_metadata())
 
     def _install(self, cluster_map: cluster_pb2.ClusterMap) -> None:
         """Install a newer cluster map and any leader hints. Ignore an invalid or foreign map."""
@@ -360,8 +386,13 @@ class BlockingClusterView:
         """Query one server after another. No further server is queried after `end_s`."""
         for address in query.addresses:
             try:
+                # A router that has taken over the address of a node knows where that node is now.
                 outcome = self._call_unary(
-                    address, query.method, query.request, FETCH_ATTEMPT_TIMEOUT_S
+                    address,
+                    query.method,
+                    query.request,
+                    FETCH_ATTEMPT_TIMEOUT_S,
+                    names_callee=False,
                 )
             except errors.FailedPreconditionError:
                 raise  # The client is closed.

@@ -5,7 +5,7 @@ from __future__ import annotations
 import grpc
 
 from mailraft.v1 import error_pb2
-from mailraft.wire import errors
+from mailraft.wire import callees, errors
 
 # With these messages, gRPC reports a broken connection under codes other than UNAVAILABLE. The last
 # one results from a write to a stream that the peer has closed.
@@ -26,13 +26,21 @@ class AttemptTimeoutError(LostError):
     """The server did not respond within the timeout of one attempt."""
 
 
+def convert_rpc_error(address: str, error: grpc.RpcError) -> errors.MailraftError:
+    """Convert a gRPC error. A refusal by the wrong process counts as a failure to connect."""
+    converted = errors.from_rpc_error(error)
+    if callees.is_refusal(error):
+        return ConnectFailedError(f"{address}: {converted.message}")
+    return converted
+
+
 def classify_transport_error(address: str, error: errors.MailraftError) -> errors.MailraftError:
     """Classify the error of a gRPC call to `address`.
 
     A transport failure becomes ConnectFailedError, AttemptTimeoutError or LostError. Any other
     error is returned unchanged.
     """
-    if error.reason:
+    if error.reason or isinstance(error, ConnectFailedError):
         return error
     message = f"{address}: {error.message}"
     # gRPC uses the words "failed to connect" only for a request that it did not send.

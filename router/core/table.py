@@ -12,7 +12,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 
 from mailraft.v1 import cluster_pb2, error_pb2
-from mailraft.wire import bodies, errors
+from mailraft.wire import bodies, callees, errors
 from mailraft.wire.slots import SLOTS, compute_slot
 
 # This pseudo shard number stands for the whole cluster. Its leader is that of the meta group.
@@ -78,6 +78,12 @@ class ClusterTopology:
             for node in cluster_map.nodes
             if node.state != cluster_pb2.NODE_STATE_REMOVED and node.address
         )
+        # The targets of a placeholder map, which has no epoch, may be any servers.
+        self.callees: Mapping[str, str] = {
+            each.address: callees.name_node(self.cluster_id, each.node_id, each.address)
+            for each in self.cluster_endpoints
+            if self.epoch
+        }
         self.voters: Mapping[int, tuple[Endpoint, ...]] = {
             shard: tuple(endpoint for endpoint in self.get_endpoints(shard) if endpoint.voter)
             for shard in (CLUSTER, *self.shards)
@@ -171,6 +177,10 @@ class RoutingTable:
             self._bump_version()
         self._install_hints(cluster_map)
         return newer
+
+    def get_callee(self, address: str) -> str:
+        """Return the callee that calls to an address name, or "" if no node has that address."""
+        return self.topology.callees.get(address, "")
 
     def get_leader(self, shard: int) -> Endpoint | None:
         known_leader = self._leaders.get(shard)

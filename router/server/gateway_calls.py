@@ -25,7 +25,7 @@ from mailraft.router.core.failures import (
 )
 from mailraft.router.core.methods import ApiMethod, is_idempotent
 from mailraft.router.server.gateway_directory import GatewayDirectory
-from mailraft.wire import errors, feature_levels, limits, submissions, tracing
+from mailraft.wire import callees, errors, feature_levels, limits, submissions, tracing
 from mailraft.wire.credentials import AnyCredentials
 from mailraft.wire.memory import MIB, process_budget
 from mailraft.wire.memory_waits import hold_memory
@@ -50,6 +50,7 @@ class GatewayForwarder:
 
     def __init__(self, nodes: AsyncClusterView, credentials: AnyCredentials) -> None:
         self._pool = ConnectionPool(credentials, metadata=access.FORWARDED_METADATA)
+        self._pool.get_callee = lambda _: callees.GATEWAY
         self._directory = GatewayDirectory(nodes, self._pool)
 
     async def close(self) -> None:

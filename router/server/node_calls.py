@@ -53,7 +53,8 @@ class NodeRelay:
     def __init__(self, nodes: AsyncClusterView, credentials: AnyCredentials) -> None:
         self._nodes = nodes
         options = (("grpc.max_receive_message_length", RESPONSE_MAX_BYTES),)
-        self._channels = ChannelCache(credentials, options)
+        cluster_id = nodes.table.topology.cluster_id
+        self._channels = ChannelCache(credentials, options, cluster_id=cluster_id)
 
     async def close(self) -> None:
         await self._channels.close()
@@ -114,7 +115,7 @@ class NodeRelay:
         if node not in addresses:
             raise errors.UnavailableError(f"node {node} has left the cluster")
         await self._channels.retain(addresses.values())
-        return self._channels.get(addresses[node])
+        return self._channels.connect(addresses[node], node)
 
 
 def _parse_node(context: Context) -> int:

@@ -27,6 +27,7 @@ from mailraft.router.server.handlers import make_handlers
 from mailraft.router.server.node_calls import RESPONSE_MAX_BYTES, NodeRelay
 from mailraft.router.server.readiness import NodeContact
 from mailraft.v1 import cluster_pb2
+from mailraft.wire import callees
 from mailraft.wire import credentials as wire_credentials
 from mailraft.wire.server import access, tunnel
 from mailraft.wire.server.audit import AuditLog
@@ -191,6 +192,7 @@ async def serve(
         (calls.on_stream_start,),
         admission=AdmissionControl(calls_max, STREAMS_MAX),
         revoked=revoked,
+        is_callee=lambda callee: callee == callees.GATEWAY and serve_gateway_call is not None,
     )
     interceptor.admission.find_bottleneck = dispatcher.table.find_bottleneck
     send_limit = ("grpc.max_send_message_length", RESPONSE_MAX_BYTES)

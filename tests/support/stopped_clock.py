@@ -20,10 +20,21 @@ from mailraft.gateway.sessions import revocation
 from mailraft.node import server
 from mailraft.node.engine import disk_space
 from mailraft.node.query_index import saver
+from mailraft.wire import callees
 from mailraft.wire.caches import BudgetedTtlCache
 
 # A module may be added unless it compares its monotonic times with those of an unlisted one.
-_MODULES = (admission, disk_space, groups, relay_health, rename_guard, revocation, saver, server)
+_MODULES = (
+    admission,
+    callees,
+    disk_space,
+    groups,
+    relay_health,
+    rename_guard,
+    revocation,
+    saver,
+    server,
+)
 
 
 class StoppedClock:

@@ -23,7 +23,7 @@ import grpc
 from google.protobuf.message import DecodeError
 
 from mailraft.v1 import admin_pb2, batch_pb2, delivery_pb2, rights_pb2
-from mailraft.wire import errors, relay, tracing
+from mailraft.wire import callees, errors, relay, tracing
 from mailraft.wire.server import access, call_origin, tunnel
 from mailraft.wire.server.access import AuditEntry, Principal, Role
 from mailraft.wire.server.account_scope import filter_request
@@ -79,7 +79,8 @@ class Interceptor(_Interceptor):
     when it ends, including rejected calls, and the `on_stream_start` observers receive each stream
     when it starts. These callbacks must be fast and must not raise. If `admission` is None, the
     server has no overall limit and no queue. The calls of the certificates in `revoked` are
-    refused, and their streams are ended.
+    refused, and their streams are ended. `is_callee` returns whether the callee that a call names
+    is this server (mailraft.wire.callees).
     """
 
     def __init__(
@@ -91,8 +92,10 @@ class Interceptor(_Interceptor):
         *,
         admission: AdmissionControl | None = None,
         revoked: RevocationList | None = None,
+        is_callee: Callable[[str], bool] = lambda _: True,
     ) -> None:
         super().__init__()
+        self._is_callee = is_callee
         self.revoked = revoked or RevocationList()
         self.record = record
         self.callers = callers
@@ -108,6 +111,9 @@ class Interceptor(_Interceptor):
         continuation: Callable[[grpc.HandlerCallDetails], Awaitable[Any]],
         handler_call_details: grpc.HandlerCallDetails,
     ) -> Any:
+        callee = callees.find_callee(handler_call_details.invocation_metadata)
+        if callee and not self._is_callee(callee):
+            return grpc.stream_unary_rpc_method_handler(_refuse_misdirected_call)
         path = handler_call_details.method
         method = self._methods.get(path)
         if method is None:
@@ -426,6 +432,12 @@ class _InterceptedMethod:
             reason = f"denied {filtered.denied_count} items that the certificate does not allow"
             self._record(request, caller, context, reason)
         return filtered.request, filtered.merge_denials
+
+
+async def _refuse_misdirected_call(_: object, context: Any) -> None:
+    await drain(read_raw_requests(context))
+    message = "another process has taken over the address of the server that was called"
+    await context.abort(grpc.StatusCode.UNAVAILABLE, message, callees.REDIAL_TRAILERS)
 
 
 def _make_entry(

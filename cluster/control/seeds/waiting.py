@@ -22,6 +22,7 @@ from mailraft.node.peers.framing import HELLO_S_MAX
 from mailraft.node.peers.unknown_callers import CALLERS_MAX
 from mailraft.node.server import NodeOptions
 from mailraft.v1 import cluster_pb2
+from mailraft.wire import callees
 from mailraft.wire.credentials import AnyCredentials, build_server_options
 from mailraft.wire.server import access
 from mailraft.wire.server.audit import AuditLog
@@ -229,4 +230,5 @@ class _UnavailableHandler(grpc.GenericRpcHandler):  # type: ignore[type-arg]
 
     async def _refuse(self, _requests: Any, context: Any) -> None:
         message = f"the node is waiting: {self._node.reason}"
-        await context.abort(grpc.StatusCode.UNAVAILABLE, message)
+        # The caller's host name may belong to a node that has moved away from this IP address.
+        await context.abort(grpc.StatusCode.UNAVAILABLE, message, callees.REDIAL_TRAILERS)

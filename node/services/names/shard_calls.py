@@ -111,7 +111,7 @@ class PointerClient:
 
     async def _send(self, peer: Peer, method: str, request: Any) -> Any:
         stub_class, _ = _METHODS[method]
-        stub = stub_class(self._channels.get(peer.address))
+        stub = stub_class(self._channels.connect(peer.address, peer.node))
         try:
             return await getattr(stub, method)(request, timeout=ATTEMPT_TIMEOUT_S)
         except grpc.aio.AioRpcError as error:
