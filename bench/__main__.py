@@ -18,6 +18,7 @@ BENCHES = {
     "compare": ("compare.run", "compare with etcd, PostgreSQL, NATS and Dovecot (50 minutes)"),
     "deleted-accounts": ("deleted_accounts", "delays after 300,000 deletions (10 minutes)"),
     "failover": ("failover", "the pause of writes after a leader fails, compared with etcd"),
+    "frozen-reads": ("frozen_reads", "the longest reads and writes while a node is frozen"),
     "growth": ("growth.run", "grow from one node to five, with kills (10 GiB take an hour)"),
     "imap": ("imap.beside_dovecot", "IMAP and POP3 on 10,000 messages, compared with Dovecot"),
     "imap-first-syncs": ("imap.first_syncs", "32 first syncs at once, with messages of 45 MB"),

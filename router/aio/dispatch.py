@@ -17,8 +17,9 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import AsyncGenerator, Callable, Coroutine, Iterable, Sequence
+from contextlib import nullcontext
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
 
 from google.protobuf.message import Message
 
@@ -74,8 +75,13 @@ SMALL_REQUEST_MAX_BYTES = 64 * 1024
 _SUBMISSION_BATCH_KEY = -1_000
 
 type SendAttempt[Result] = Callable[[AttemptPlan], Coroutine[Any, Any, Result]]
-# This is the address of a node, its stream, and the first response.
-_StartedStream = tuple[str, AsyncGenerator[Message], Message | None]
+
+
+class _StartedStream(NamedTuple):
+    address: str
+    responses: AsyncGenerator[Message]
+    first_response: Message | None
+    is_movable: bool  # Another node could serve the rest of the stream.
 
 
 def _import_access() -> Any:
@@ -281,14 +287,16 @@ class Dispatcher:
             started, is_fallback = await _read_or_fall_back(start, request, end_s)
         else:
             started = await start(request, end_s)
-        address, responses, response = started
+        address, responses, response, is_movable = started
+        is_probed = is_movable and silence.is_download(method)
         try:
             if is_fallback and response is not None:
                 default_reads.mark_fallback(response)
             while response is not None:
                 yield response
                 async with asyncio.timeout(silence.get_limit_s(nodes.balancer, method)):
-                    response = await anext(responses, None)
+                    with nodes.monitor_node(address) if is_probed else nullcontext():
+                        response = await anext(responses, None)
         except TimeoutError:
             raise silence.abandon_node(nodes.balancer, address) from None
         except errors.ReplicaLaggingError:
@@ -306,9 +314,7 @@ class Dispatcher:
         """Open a stream before `end_s`, and return it with its first response."""
         nodes = self.nodes
 
-        async def start_stream(
-            plan: AttemptPlan,
-        ) -> _StartedStream:
+        async def start_stream(call: RoutedCall, plan: AttemptPlan) -> _StartedStream:
             remaining_s = None if deadline_s is None else max(0.001, deadline_s - time.monotonic())
             metadata = (*nodes.make_metadata(), *self._build_caller_metadata(method))
             node = nodes.pool.get_connection(plan.endpoint.address, streams=True)
@@ -319,36 +325,24 @@ class Dispatcher:
                 limit_s = min(limit_s or plan.timeout_s, plan.timeout_s)
             try:
                 async with asyncio.timeout(limit_s):
-                    return plan.endpoint.address, responses, await anext(responses, None)
+                    first = await anext(responses, None)
             except TimeoutError:
                 await responses.aclose()
                 raise AttemptTimeoutError(
                     "the node did not start the stream before the timeout"
                 ) from None
+            return _StartedStream(plan.endpoint.address, responses, first, call.is_movable_read)
 
         replace_unsupported_level(request, self.table.topology, self._capabilities)
         destination = self._find_destination(self.table.topology, method, request)
         get_account = partial(get_routed_account, method, request)
-        started: _StartedStream | None = None
         if cold_reads.may_defer(request):
             with cold_reads.DeferredColdRead(request):
-                call = RoutedCall(
-                    nodes.balancer, destination, end_s, stream=True, get_account=get_account
-                )
-                started = await self.run(call, start_stream)
+                call = RoutedCall(nodes.balancer, destination, end_s, get_account=get_account)
+                return await self.run(call, partial(start_stream, call))
             destination = cold_reads.to_cold_destination(destination)
-        if started is None:
-            # A feed that resumes here must not wait a second time for the leader that it has left.
-            probes_leader = method.name == "WatchFeedRange"
-            call = RoutedCall(
-                nodes.balancer,
-                destination,
-                end_s,
-                stream=not probes_leader,
-                get_account=get_account,
-            )
-            started = await self.run(call, start_stream)
-        return started
+        call = RoutedCall(nodes.balancer, destination, end_s, get_account=get_account)
+        return await self.run(call, partial(start_stream, call))
 
     async def run[Result](
         self, call: RoutedCall, send: SendAttempt[Result], adopted: BatchedAttempt | None = None
@@ -368,7 +362,10 @@ class Dispatcher:
             match step:
                 case AttemptPlan() as plan:
                     try:
-                        if plan.slow_after_s is None:
+                        if plan.slow_after_s is None and call.needs_silence_probe(plan):
+                            with nodes.monitor_node(plan.endpoint.address):
+                                outcome = await send(plan)
+                        elif plan.slow_after_s is None:
                             outcome = await send(plan)
                         elif call.destination.target is ReplicaTarget.LEADER:
                             with nodes.monitor_leader(

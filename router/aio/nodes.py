@@ -1,8 +1,9 @@
-"""The asyncio driver for refreshing the cluster map and probing unresponsive leaders."""
+"""The asyncio driver for refreshing the cluster map and probing unresponsive nodes."""
 
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 
@@ -21,13 +22,15 @@ from mailraft.router.core.map_refresh import (
     MapRefresh,
     ServerQuery,
 )
+from mailraft.router.core.silence_probe import SilenceProbe
 from mailraft.router.core.table import WrongClusterError
 from mailraft.v1 import cluster_pb2
 from mailraft.wire import errors, feature_levels
 from mailraft.wire.metadata import EPOCH_KEY
 
 Refresh = Callable[[], Awaitable[cluster_pb2.ClusterMap]]
-_LeaderKey = tuple[int, str]  # This is a shard and the address of its leader.
+# This is the shard that a node must lead, or None if any replica would do, and the node's address.
+_MonitorKey = tuple[int | None, str]
 
 
 class AsyncClusterView:
@@ -55,10 +58,10 @@ class AsyncClusterView:
         self._policy: MapRefresh = MapRefresh(self.balancer, seeds)
         self._table_changed = asyncio.Event()
         self.table.on_change = self._notify_table_changed
-        # For each leader, _waiting holds the calls that wait for it, with their start times.
-        # _monitors holds the timer that checks these calls, or the task that probes the leader.
-        self._waiting: dict[_LeaderKey, dict[InterruptibleWait, float]] = {}
-        self._monitors: dict[_LeaderKey, asyncio.TimerHandle | asyncio.Task[None]] = {}
+        # For each node, _waiting holds the calls that wait for it, with their start times.
+        # _monitors holds the timer that checks these calls, or the task that probes the node.
+        self._waiting: dict[_MonitorKey, dict[InterruptibleWait, float]] = {}
+        self._monitors: dict[_MonitorKey, asyncio.TimerHandle | asyncio.Task[None]] = {}
         self.closed = False
         self.may_tunnel_batches = True
 
@@ -164,7 +167,7 @@ class AsyncClusterView:
         finally:
             self._refreshing = None
 
-    # ---- silent leaders --------------------------------------------------------------------------
+    # ---- silent nodes ----------------------------------------------------------------------------
 
     def monitor_leader(self, address: str, shard: int, slow_after_s: float) -> InterruptibleWait:
         """Return a context for awaiting a leader's response, which ends if that leader is replaced.
@@ -172,41 +175,69 @@ class AsyncClusterView:
         After `slow_after_s` seconds without a response, the other voters are probed. If they name
         another leader, the waiting task raises AttemptTimeoutError.
         """
-        leader = shard, address
-        monitor = self._monitors.get(leader)
+        return self._monitor((shard, address), slow_after_s)
+
+    def monitor_node(self, address: str) -> InterruptibleWait:
+        """Return a context for awaiting a long read, which raises SilentNodeError if its node stops
+        responding while other nodes respond.
+        """
+        return self._monitor((None, address), LEADER_SILENT_S)
+
+    def _monitor(self, key: _MonitorKey, slow_after_s: float) -> InterruptibleWait:
+        monitor = self._monitors.get(key)
         if monitor is None:
-            self._waiting[leader] = {}
-            self._schedule_check(leader, slow_after_s)
+            self._waiting[key] = {}
+            self._schedule_check(key, slow_after_s)
         elif slow_after_s < PROBE_PAUSE_FIRST_S and not isinstance(monitor, asyncio.Task):
             monitor.cancel()  # The timer may have been set for a call that started later.
-            self._schedule_check(leader, slow_after_s)
+            self._schedule_check(key, slow_after_s)
         return InterruptibleWait(
-            self._waiting[leader], self.balancer.now() + slow_after_s - LEADER_SILENT_S
+            self._waiting[key], self.balancer.now() + slow_after_s - LEADER_SILENT_S
         )
 
-    def _schedule_check(self, leader: _LeaderKey, after_s: float) -> None:
-        self._monitors[leader] = asyncio.get_running_loop().call_later(
-            after_s, self._check_leader, leader
-        )
+    def _schedule_check(self, key: _MonitorKey, after_s: float) -> None:
+        self._monitors[key] = asyncio.get_running_loop().call_later(after_s, self._check_calls, key)
 
-    def _check_leader(self, leader: _LeaderKey) -> None:
-        """Start probing a leader if a call has waited too long for it; otherwise reset the
-        timer.
-        """
-        oldest_s = min(self._waiting[leader].values(), default=None)
+    def _check_calls(self, key: _MonitorKey) -> None:
+        """Start probing if a call has waited too long for a node; otherwise reset the timer."""
+        oldest_s = min(self._waiting[key].values(), default=None)
         if oldest_s is None or self.closed:
-            del self._waiting[leader], self._monitors[leader]
+            del self._waiting[key], self._monitors[key]
             return
         remaining_s = oldest_s + LEADER_SILENT_S - self.balancer.now()
         if remaining_s > 0:
-            self._schedule_check(leader, remaining_s)
-        else:
-            probing = asyncio.get_running_loop().create_task(self._probe_leader(leader))
-            self._monitors[leader] = probing
+            self._schedule_check(key, remaining_s)
+            return
+        shard, address = key
+        probing = self._probe_node(address) if shard is None else self._probe_leader(shard, address)
+        self._monitors[key] = asyncio.get_running_loop().create_task(probing)
 
-    async def _probe_leader(self, leader: _LeaderKey) -> None:
+    async def _probe_node(self, address: str) -> None:
+        """Probe a node while reads wait long for it, and interrupt them if it is silent."""
+        waiting = self._waiting[None, address]
+        probe = SilenceProbe(self.balancer, address)
+
+        async def ping(target: str) -> None:
+            # The connection records a response of any kind, which is all that the probe needs.
+            with suppress(errors.MailraftError):
+                connection = self.pool.get_connection(target)
+                await connection.unary(GET_MAP, probe.request, probe.timeout_s, ())
+
+        while min(waiting.values(), default=math.inf) + LEADER_SILENT_S <= self.balancer.now():
+            probe.start_round()
+            await ping(address)
+            await asyncio.gather(*map(ping, probe.choose_others()))
+            pause_s = probe.finish_round()
+            for call, started_s in waiting.items():
+                if probe.should_abandon(started_s):
+                    call.interrupt(probe.abandon_attempt())
+            await asyncio.sleep(pause_s)
+        self._schedule_check((None, address), 0)
+
+    async def _probe_leader(self, shard: int, address: str) -> None:
         """Query the other voters until another node leads the shard or no call waits any more."""
-        waiting, probe = self._waiting[leader], LeaderProbe(self.balancer, *leader)
+        waiting = self._waiting[shard, address]
+        probe = LeaderProbe(self.balancer, shard, address)
         while waiting:
             peers, request = probe.start_round()
             await asyncio.gather(*(self._query_peer(peer, request) for peer in peers))
@@ -219,7 +250,7 @@ class AsyncClusterView:
                         call.interrupt(probe.abandon_attempt())
                 break
             await asyncio.sleep(pause_s)
-        self._schedule_check(leader, PROBE_PAUSE_FIRST_S)
+        self._schedule_check((shard, address), PROBE_PAUSE_FIRST_S)
 
     async def _query_peer(self, address: str, request: Message) -> None:
         # If this voter fails, another voter may still know the new leader.

@@ -95,8 +95,11 @@ class BlockingDispatcher:
             limit_s = silence.get_start_limit_s(nodes.balancer, method, request)
             if start_timeout_s is not None:
                 limit_s = min(limit_s or start_timeout_s, start_end_s - time.monotonic())
+            check = nodes.monitor_node(address) if call.is_movable_read else None
+            if call.destination.target is ReplicaTarget.LEADER:
+                check = nodes.monitor_leader(address, call.destination.shard)
             try:
-                return address, responses, responses.read(limit_s)
+                return address, responses, responses.read(limit_s, check)
             except TimeoutError:
                 raise silence.abandon_node(nodes.balancer, address) from None
             except grpc.RpcError as error:
@@ -104,14 +107,14 @@ class BlockingDispatcher:
 
         destination = self._prepare(method, request)
         get_account = partial(get_routed_account, method, request)
-        call = RoutedCall(
-            nodes.balancer, destination, start_end_s, stream=True, get_account=get_account
-        )
+        call = RoutedCall(nodes.balancer, destination, start_end_s, get_account=get_account)
         address, responses, response = self.run(call, start)
+        is_probed = call.is_movable_read and silence.is_download(method)
+        check = nodes.monitor_node(address) if is_probed else None
         try:
             while response is not None:
                 yield response
-                response = responses.read(silence.get_limit_s(nodes.balancer, method))
+                response = responses.read(silence.get_limit_s(nodes.balancer, method), check)
         except TimeoutError:
             raise silence.abandon_node(nodes.balancer, address) from None
         except grpc.RpcError as error:

@@ -14,10 +14,11 @@ from weakref import WeakValueDictionary
 
 import grpc
 
+from mailraft.router.blocking.silence import NodeCheck
 from mailraft.router.core import node_probe
 from mailraft.router.core.attempts import ReplicaTarget
 from mailraft.router.core.balancer import Balancer
-from mailraft.router.core.call import AttemptPlan, RoutedCall
+from mailraft.router.core.call import LEADER_SILENT_S, AttemptPlan, RoutedCall
 from mailraft.router.core.failures import CLIENT_CLOSED, convert_rpc_error
 from mailraft.router.core.leader_probe import PROBE_PAUSE_FIRST_S, PROBE_TIMEOUT_S, LeaderProbe
 from mailraft.router.core.loads import NodeLoads
@@ -32,6 +33,7 @@ from mailraft.router.core.map_refresh import (
 )
 from mailraft.router.core.methods import ApiMethod, Route
 from mailraft.router.core.placeholder_map import make_placeholder_map
+from mailraft.router.core.silence_probe import SilenceProbe
 from mailraft.router.core.table import ClusterTopology, WrongClusterError
 from mailraft.v1 import cluster_pb2
 from mailraft.wire import callees, errors, tracing
@@ -74,6 +76,7 @@ class BlockingClusterView:
         self._map_refresh: MapRefresh | None = None
         # The key is a shard and its leader's address. A probe lives while a call waits for it.
         self._probes: WeakValueDictionary[tuple[int, str], LeaderProbe] = WeakValueDictionary()
+        self._silence_probes: WeakValueDictionary[str, SilenceProbe] = WeakValueDictionary()
         self._closed = False
         # The routers' response to GetCapabilities, which is requested only if `direct` is False.
         self.capabilities: cluster_pb2.GetCapabilitiesResponse | None = None
@@ -99,13 +102,38 @@ class BlockingClusterView:
         self, call: RoutedCall, attempt: AttemptPlan, method: ApiMethod, request: Any
     ) -> Any:
         """Send one attempt of a unary call and return the response, or raise MailraftError."""
+        address = attempt.endpoint.address
         if attempt.slow_after_s is None:
-            address = attempt.endpoint.address
             with self._loads.measure_attempt(address, sampled=call.hedge_key is not None):
+                if call.needs_silence_probe(attempt):
+                    return self._send_checked(attempt, method, request, self.monitor_node(address))
                 return self._call_unary(address, method, request, attempt.timeout_s)
         if call.destination.target is ReplicaTarget.LEADER:
-            return self._send_to_leader(call.destination.shard, attempt, method, request)
+            check = self.monitor_leader(address, call.destination.shard)
+            return self._send_checked(attempt, method, request, check)
         return self._send_hedged(call, attempt, method, request)
+
+    def monitor_leader(self, address: str, shard: int) -> NodeCheck:
+        """Return the check that ends a wait for a silent leader once it has been replaced."""
+        probe: LeaderProbe | None = None  # This reference keeps the shared probe alive.
+
+        def check(_waiting_since_s: float) -> errors.MailraftError | None:
+            nonlocal probe
+            probe = self._probe_leader(shard, address)
+            return probe.abandon_attempt() if probe.is_replaced else None
+
+        return check
+
+    def monitor_node(self, address: str) -> NodeCheck:
+        """Return the check that ends a long read if its node is silent while others respond."""
+        probe: SilenceProbe | None = None  # This reference keeps the shared probe alive.
+
+        def check(waiting_since_s: float) -> errors.MailraftError | None:
+            nonlocal probe
+            probe = self._probe_node(address)
+            return probe.abandon_attempt() if probe.should_abandon(waiting_since_s) else None
+
+        return check
 
     def invoke(self, address: str, method: ApiMethod, request: Any, timeout_s: float | None) -> Any:
         """Invoke a gRPC method and return its response, or the iterator of a response stream.
@@ -209,11 +237,13 @@ class BlockingClusterView:
         self._loads.record_response(address)
         return response
 
-    def _send_to_leader(
-        self, shard: int, attempt: AttemptPlan, method: ApiMethod, request: Any
+    def _send_checked(
+        self, attempt: AttemptPlan, method: ApiMethod, request: Any, check: NodeCheck
     ) -> Any:
-        """Return the leader's response, or fail the attempt once a silent leader is replaced."""
-        address, wait_s = attempt.endpoint.address, attempt.slow_after_s
+        """Return the response to an attempt, or raise the error with which `check` ends it."""
+        address = attempt.endpoint.address
+        started_s = time.monotonic()
+        wait_s = LEADER_SILENT_S if attempt.slow_after_s is None else attempt.slow_after_s
         future = self._start_unary(address, method, request, attempt.timeout_s)
         try:
             while True:
@@ -221,11 +251,34 @@ class BlockingClusterView:
                     return self._wait_for_response(address, future, wait_s)
                 except grpc.FutureTimeoutError:
                     wait_s = PROBE_PAUSE_FIRST_S
-                probe = self._probe_leader(shard, address)
-                if probe.is_replaced:
-                    raise probe.abandon_attempt()
+                if error := check(started_s):
+                    raise error
         finally:
             future.cancel()
+
+    def _probe_node(self, address: str) -> SilenceProbe:
+        """Return the probe of a slow read's node, after running its next round if that is due."""
+        with self._lock:
+            probe = self._silence_probes.setdefault(address, SilenceProbe(self.balancer, address))
+            if not probe.is_round_due:
+                return probe
+            probe.start_round()
+        try:
+            self._ping([address], probe)
+            self._ping(probe.choose_others(), probe)
+        finally:
+            probe.finish_round()
+        return probe
+
+    def _ping(self, addresses: Sequence[str], probe: SilenceProbe) -> None:
+        """Send a probe's request to some nodes, and record their responses in the loads."""
+        futures = {
+            each: self._start_unary(each, GET_MAP, probe.request, probe.timeout_s)
+            for each in addresses
+        }
+        for address, future in futures.items():
+            with suppress(errors.MailraftError, grpc.FutureCancelledError):
+                self._wait_for_response(address, future)
 
     def _probe_leader(self, shard: int, address: str) -> LeaderProbe:
         """Return the probe of a silent leader, after running its next round if that is due."""

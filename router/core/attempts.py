@@ -18,9 +18,14 @@ import enum
 from collections.abc import Callable, Mapping
 from typing import NamedTuple
 
-from mailraft.router.core.failures import AttemptTimeoutError, ConnectFailedError, LostError
+from mailraft.router.core.failures import (
+    AttemptTimeoutError,
+    ConnectFailedError,
+    LostError,
+    SilentNodeError,
+)
 from mailraft.router.core.methods import Duration
-from mailraft.router.core.retries import ATTEMPT_TIMEOUT_S, RetryState
+from mailraft.router.core.retries import ATTEMPT_TIMEOUT_S, AdaptiveTimeout, RetryState
 from mailraft.router.core.table import CLUSTER, Endpoint
 from mailraft.v1 import error_pb2
 from mailraft.wire import errors
@@ -96,9 +101,18 @@ _TRANSPORT_ERROR_LABELS: Mapping[type[errors.MailraftError], str] = {
     ConnectFailedError: "UNREACHABLE",
     LostError: "LOST",
     AttemptTimeoutError: "NO_ANSWER",
+    SilentNodeError: "NO_ANSWER",
 }
 # After these errors the server may have done the work, or was too busy to do it.
 _COSTLY_ERRORS = (*_OUTCOME_UNKNOWN, errors.DeadlineExceededError, errors.OverloadedError)
+
+
+def _get_adaptive_timeout(destination: Destination, retries: RetryState) -> AdaptiveTimeout:
+    if destination.mutation:
+        return retries.write_timeout
+    # A slow search must not make the short reads wait longer for a frozen node.
+    is_long = destination.duration is Duration.LONG
+    return retries.long_read_timeout if is_long else retries.read_timeout
 
 
 def compute_attempt_timeout_s(
@@ -113,7 +127,7 @@ def compute_attempt_timeout_s(
     first_s = ATTEMPT_TIMEOUT_S
     if destination.target is ReplicaTarget.LEADER or destination.duration is Duration.LONG:
         first_s = max(LONG_ATTEMPT_TIMEOUT_S, remaining_s / 2)
-    adaptive = retries.write_timeout if destination.mutation else retries.read_timeout
+    adaptive = _get_adaptive_timeout(destination, retries)
     return max(first_s * (1 << timeouts), adaptive.timeout_s)
 
 
@@ -123,9 +137,7 @@ def record_attempt_latency(destination: Destination, retries: RetryState, latenc
     Writes that wait for replicas are ignored, because their latency is not typical.
     """
     if not destination.uses_full_deadline:
-        (retries.write_timeout if destination.mutation else retries.read_timeout).record_latency(
-            latency_s
-        )
+        _get_adaptive_timeout(destination, retries).record_latency(latency_s)
 
 
 class AttemptHistory:
@@ -147,7 +159,7 @@ class AttemptHistory:
         self.tried: set[str] = set()  # These addresses have been tried in the current round.
         self.rng = retries.rng
         self._retries = retries
-        self._timeout = retries.write_timeout if destination.mutation else retries.read_timeout
+        self._timeout = _get_adaptive_timeout(destination, retries)
         retries.budget.add_tokens()
 
     @property
@@ -197,6 +209,7 @@ class AttemptHistory:
             self.tried.add(address)
         if (
             isinstance(error, _TIMED_OUT)
+            and not isinstance(error, SilentNodeError)
             and remaining_s > 0
             and not (self.destination.uses_full_deadline or self.is_outage)
         ):

@@ -26,6 +26,7 @@ from mailraft.router.core.attempts import (
 from mailraft.router.core.balancer import Balancer
 from mailraft.router.core.failures import AttemptTimeoutError, ConnectFailedError, LostError
 from mailraft.router.core.map_refresh import REFRESH_INTERVAL_S
+from mailraft.router.core.retries import ATTEMPT_TIMEOUT_S
 from mailraft.router.core.table import CLUSTER, Endpoint
 from mailraft.v1 import error_pb2
 from mailraft.wire import errors
@@ -40,7 +41,8 @@ class AttemptPlan(NamedTuple):
 
     If no response has arrived after `slow_after_s`, the driver acts while it keeps waiting. For a
     leader, it probes the other voters and abandons the attempt once another node leads. For a read,
-    it sends a hedged attempt to a second replica. With None, the driver only waits.
+    it sends a hedged attempt to a second replica. With None, the driver only waits, unless
+    `RoutedCall.needs_silence_probe` says otherwise.
     """
 
     endpoint: Endpoint
@@ -71,7 +73,7 @@ class RoutedCall:
         destination: The shard and replica that must serve the request.
         end_s: The deadline, on the balancer's clock.
         hedge_key: The kind of read, if it may also be sent to a second replica; otherwise None.
-        stream: True if an attempt opens a stream. Such attempts cause no hedging or probing.
+        stream: True for an upload or a Watch. Such attempts cause no hedging or probing.
         get_account: Returns the account that retries follow to its new shard after a split.
     """
 
@@ -135,6 +137,19 @@ class RoutedCall:
             attempts.next_timeout_s(max(0.0, self.end_s - now_s)),
             self._compute_slow_after_s(),
         )
+
+    @property
+    def is_movable_read(self) -> bool:
+        """Whether the request is a read that another node could serve."""
+        destination = self.destination
+        if destination.mutation or destination.target is ReplicaTarget.EXACT:
+            return False
+        return len(self._balancer.table.topology.voters.get(destination.shard, ())) > 1
+
+    def needs_silence_probe(self, plan: AttemptPlan) -> bool:
+        """Return whether a SilenceProbe would notice a frozen node before the attempt's timeout."""
+        is_any = self.destination.target is ReplicaTarget.ANY
+        return plan.timeout_s > ATTEMPT_TIMEOUT_S and is_any and self.is_movable_read
 
     def avoid_failed_watch(self) -> None:
         """Leave the node at which a watch of the shard has just failed out of the first round."""

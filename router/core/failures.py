@@ -26,6 +26,10 @@ class AttemptTimeoutError(LostError):
     """The server did not respond within the timeout of one attempt."""
 
 
+class SilentNodeError(AttemptTimeoutError):
+    """An attempt was abandoned before its timeout, because its server responds to no call."""
+
+
 def convert_rpc_error(address: str, error: grpc.RpcError) -> errors.MailraftError:
     """Convert a gRPC error. A refusal by the wrong process counts as a failure to connect."""
     converted = errors.from_rpc_error(error)

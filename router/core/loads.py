@@ -76,6 +76,10 @@ class NodeLoads:
         """
         return self._suspect_until_s > self._now()
 
+    def has_responded_since(self, address: str, time_s: float) -> bool:
+        """Return whether a response of any kind has arrived from a node at or after a time."""
+        return self._get_or_create(address).last_response_s >= time_s
+
     def record_response(self, address: str) -> None:
         """Record that a node has responded, which clears its suspect status."""
         load = self._get_or_create(address)

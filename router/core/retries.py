@@ -87,5 +87,6 @@ class RetryState:
     budget: RetryBudget = field(default_factory=lambda: RetryBudget(RETRY_RATIO, RETRY_RESERVE))
     reasons: Counter[str] = field(default_factory=Counter)  # This counts retries by cause.
     read_timeout: AdaptiveTimeout = field(default_factory=AdaptiveTimeout)
+    long_read_timeout: AdaptiveTimeout = field(default_factory=AdaptiveTimeout)
     write_timeout: AdaptiveTimeout = field(default_factory=AdaptiveTimeout)
     rng: random.Random = field(default_factory=random.Random)

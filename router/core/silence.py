@@ -1,11 +1,11 @@
-"""The rules by which both dispatchers abandon a server-streaming watch at a silent node."""
+"""The rules by which both dispatchers abandon a response stream at a silent node."""
 
 from __future__ import annotations
 
 from google.protobuf.message import Message
 
 from mailraft.router.core.balancer import Balancer
-from mailraft.router.core.methods import ApiMethod
+from mailraft.router.core.methods import ApiMethod, Route
 from mailraft.v1 import feed_pb2
 from mailraft.wire import errors, feature_levels, heartbeats
 
@@ -31,3 +31,8 @@ def abandon_node(balancer: Balancer, address: str) -> errors.MailraftError:
     """Direct the next streams away from a silent node, and return the error for the caller."""
     balancer.loads.mark_suspect(address)
     return errors.ReplicaLaggingError(f"{address} is silent: no heartbeat was received")
+
+
+def is_download(method: ApiMethod) -> bool:
+    """Return whether a healthy node sends the responses of a stream without long pauses."""
+    return method.route is Route.READ

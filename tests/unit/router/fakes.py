@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import inspect
 import itertools
 import uuid
 from collections import Counter
@@ -231,7 +232,7 @@ class FakeNode:
                 for response in responses:
                     if isinstance(response, errors.MailraftError):
                         raise response
-                    yield response
+                    yield await response if inspect.isawaitable(response) else response
             except errors.MailraftError as error:
                 await errors.abort(context, error)
 
