@@ -91,7 +91,7 @@ class Server:
         async def find_handler(_):
             return handler
 
-        details = SimpleNamespace(method=path)
+        details = SimpleNamespace(method=path, invocation_metadata=())
         wrapped = await self.interceptor.intercept_service(find_handler, details)
         return wrapped.stream_unary or wrapped.stream_stream
 

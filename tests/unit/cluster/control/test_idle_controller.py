@@ -48,7 +48,8 @@ async def count_idle_tick() -> int:
     """Return the function calls of one tick of a controller that has become idle."""
     observed = make_idle_observation()
     meta: Any = SimpleNamespace(term=1, read=AsyncMock())
-    controller = Controller(None, meta, Insecure(), now_s=time.monotonic)
+    maps: Any = SimpleNamespace(cluster_id="idle")
+    controller = Controller(maps, meta, Insecure(), now_s=time.monotonic)
     controller._poll_nodes = AsyncMock(return_value=True)
     controller._build_observation = lambda _: observe_again(observed)
     for _ in range(2 * BALANCE_TICKS):
