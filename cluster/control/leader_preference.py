@@ -20,11 +20,15 @@ RECOVERY_S = 15.0
 
 def is_fit_to_lead(observed: ClusterObservation, node: int) -> bool:
     """Return whether a node responds, and has neither a wrong clock nor a full or slow disk."""
+    return accepts_writes(observed, node) and not observed.has_slow_disk(node)
+
+
+def accepts_writes(observed: ClusterObservation, node: int) -> bool:
+    """Return whether a node responds, and has neither a wrong clock nor a full disk."""
     return (
         observed.is_reachable(node)
         and abs(observed.reports[node].clock_ahead_ms) <= SKEW_MS_MAX
         and not observed.reports[node].disk_full
-        and not observed.has_slow_disk(node)
     )
 
 

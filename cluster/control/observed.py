@@ -47,6 +47,8 @@ class ClusterTrends:
     is_rebalance_due: bool = False
     # The nodes that have recently been unfit to lead.
     recovering_nodes: frozenset[int] = frozenset()
+    # The pairs of nodes between which a transfer of leadership is not worth its pause of writes.
+    futile_transfers: frozenset[tuple[int, int]] = frozenset()
     # The voters that have stayed behind their leaders.
     lagging_replicas: frozenset[tuple[GroupId, ReplicaId]] = frozenset()
     # How far each zone is behind. It changes all the time, and no plan depends on it.

@@ -236,11 +236,13 @@ def _list_transfer_candidates(
 ) -> list[int]:
     """Return the nodes of the other full voters that are ready to lead and are not moving."""
     departing = {each.old_replica_id for each in observed.move_jobs}
+    source = get_node_number(leader.replica_id)
     return [
         get_node_number(each.replica_id)
         for each in leader.progress
         if each.replica_id in leader.configuration.voters
         and not is_witness(each.replica_id)
         and each.replica_id not in departing
+        and (source, get_node_number(each.replica_id)) not in observed.trends.futile_transfers
         and moves.is_ready_to_lead(observed, leader, each.replica_id)
     ]

@@ -9,12 +9,12 @@ from __future__ import annotations
 from collections.abc import Hashable, Iterable
 
 from mailraft.cluster.control import disk_budget, leader_load, leader_preference, split_policy
-from mailraft.cluster.control.observed import ClusterObservation
+from mailraft.cluster.control.observed import FLUSH_SLOW_MS, ClusterObservation
 from mailraft.cluster.control.replication_lag import ReplicationLagTracker
 from mailraft.internal.v1.split_pb2 import SPLIT_PHASE_COMMITTED
 from mailraft.node.common.interfaces import GroupId
 from mailraft.node.runtime.copy_space import UNFINISHED_FACTOR
-from mailraft.v1 import job_pb2
+from mailraft.v1 import cluster_pb2, job_pb2
 
 GRACE_S = 60.0  # Calls that began before a split have ended after this time.
 SUSTAINED_S = 600.0  # A shorter burst of writes changes nothing.
@@ -25,6 +25,9 @@ SHORTAGE_S = 30.0
 # A node that is reclaiming the space of one replica gets this long before it sheds another.
 RECLAIM_S = 1_800.0
 PROVEN_SIZE_KEPT_S = 3_600.0
+# A disk is clearly faster than another if it has been this many times as fast for this long.
+FASTER_FACTOR = 2
+FASTER_S = 3.0
 
 
 class _ConditionTimer[Key: Hashable]:
@@ -40,6 +43,49 @@ class _ConditionTimer[Key: Hashable]:
         )
 
 
+class _DiskComparison:
+    """Keeps leaders from following the noise in the flush times of disks that are about as slow.
+
+    A leader leaves a slow disk only for a clearly faster one. It returns only after that disk has
+    been well below the limit, or about as fast as the others, for RECOVERY_S.
+    """
+
+    def __init__(self) -> None:
+        self._faster = _ConditionTimer[tuple[int, int]](FASTER_S)
+        self._avoided_until_s: dict[int, float] = {}
+
+    def update(self, observed: ClusterObservation, now_s: float) -> frozenset[tuple[int, int]]:
+        """Return the source and the target of each transfer that must not be made."""
+        # A leader that must leave its node for another reason cannot wait for a better disk.
+        active = [
+            each.id
+            for each in observed.map.nodes
+            if each.state == cluster_pb2.NODE_STATE_ACTIVE
+            and not each.witness
+            and leader_preference.accepts_writes(observed, each.id)
+        ]
+        flush_ms = {node: observed.reports[node].flush_ms for node in active}
+        slow = set(filter(observed.has_slow_disk, active))
+        self._update_avoided(flush_ms, slow, now_s)
+        escapes = {(source, target) for source in slow for target in active}
+        faster = (
+            (source, target)
+            for source, target in escapes
+            if FASTER_FACTOR * flush_ms[target] <= flush_ms[source]
+        )
+        returns = {(source, target) for target in self._avoided_until_s for source in active}
+        return frozenset((escapes | returns) - self._faster.update(faster, now_s))
+
+    def _update_avoided(self, flush_ms: dict[int, int], slow: set[int], now_s: float) -> None:
+        until_s = {node: end_s for node, end_s in self._avoided_until_s.items() if end_s > now_s}
+        fastest_ms = min(flush_ms.values(), default=0)
+        recovered_ms = max(FLUSH_SLOW_MS / FASTER_FACTOR, FASTER_FACTOR * fastest_ms)
+        lingering = {node for node in until_s if flush_ms.get(node, 0) > recovered_ms}
+        for node in slow | lingering:
+            until_s[node] = now_s + leader_preference.RECOVERY_S
+        self._avoided_until_s = until_s
+
+
 class TrendTracker:
     """The memory of one controller during one term."""
 
@@ -50,6 +96,7 @@ class TrendTracker:
         self._paused_until_s: dict[GroupId, float] = {}
         self._next_rebalance_s = 0.0
         self._recovering_until_s: dict[int, float] = {}
+        self._disks = _DiskComparison()
         self._lag = ReplicationLagTracker()
         self._starved_copies = _ConditionTimer[tuple[int, GroupId]](SHORTAGE_S)
         self._crowded_nodes = _ConditionTimer[int](SHORTAGE_S)
@@ -77,6 +124,7 @@ class TrendTracker:
             s: end_s for s, end_s in self._paused_until_s.items() if end_s > now_s
         }
         trends.lagging_replicas = self._lag.update(observed, now_s)
+        trends.futile_transfers = self._disks.update(observed, now_s)
         trends.paused_shards = frozenset(self._paused_until_s)
         trends.is_rebalance_due = observed.settings.auto_split and now_s >= self._next_rebalance_s
         if trends.is_rebalance_due:

@@ -6,6 +6,7 @@ from collections.abc import Callable
 
 import pytest
 
+from mailraft.cluster.control.leader_preference import RECOVERY_S
 from mailraft.cluster.control.moves import UNAPPLIED_ENTRIES_MAX, plan_next_step
 from mailraft.cluster.control.observed import (
     FLUSH_SLOW_MS,
@@ -14,8 +15,10 @@ from mailraft.cluster.control.observed import (
     TransferLeaderAction,
 )
 from mailraft.cluster.control.plan import plan
+from mailraft.cluster.control.trends import FASTER_S, TrendTracker
 from mailraft.internal.v1 import control_pb2, meta_pb2
 from mailraft.node.peers.clocks import SKEW_MS_MAX
+from mailraft.v1 import cluster_pb2
 from observed_cluster import make_observation
 
 LEADER_NODE = 1
@@ -82,6 +85,55 @@ def test_an_unhealthy_node_receives_no_leadership(
 def test_leaders_stay_if_all_nodes_are_slow() -> None:
     """No leadership moves if every node is slow, because a slow leader is better than none."""
     assert _plan_transfers(_build_observation(_slow_disk, 1, 2, 3)) == []
+
+
+def _find_targets(
+    tracker: TrendTracker, now_s: float, *flush_ms: int, drained: bool = False
+) -> set[int]:
+    """Return the nodes to which node 1 transfers leaderships, given the flush time of each node."""
+    observed = _build_observation(_slow_disk)
+    for node, each in enumerate(flush_ms, 1):
+        observed.reports[node].flush_ms = each
+    if drained:
+        observed.map.nodes[0].state = cluster_pb2.NODE_STATE_DRAINING
+    tracker.update(observed, now_s)
+    return {each.to >> 32 for each in _plan_transfers(observed)}
+
+
+def test_leaders_stay_between_disks_that_are_about_equally_slow() -> None:
+    """It does not matter which of them happens to be just below the limit."""
+    tracker = TrendTracker()
+    phases = [(280, 200, 280), (280, 280, 200), (200, 280, 280), (200, 200, 280)]
+    for second in range(40):
+        assert _find_targets(tracker, second, *phases[second // 10]) == set()
+
+
+def test_leaders_move_to_a_disk_that_has_been_clearly_faster_for_some_time() -> None:
+    """The period starts again after an interruption."""
+    tracker = TrendTracker()
+    assert _find_targets(tracker, 0, 300, 150, 200) == set()
+    assert _find_targets(tracker, 1, 300, 151, 200) == set()
+    assert _find_targets(tracker, FASTER_S, 300, 150, 200) == set()
+    assert _find_targets(tracker, 2 * FASTER_S, 300, 150, 200) == {2}
+
+
+def test_a_drained_node_does_not_wait_for_a_faster_disk() -> None:
+    """Its leaders must leave in any case."""
+    assert _find_targets(TrendTracker(), 0, 300, 200, 200, drained=True) == {2, 3}
+
+
+@pytest.mark.parametrize(("recovered_ms", "others_ms"), [(100, 5), (200, 150)])
+def test_leaders_return_to_a_disk_only_after_it_has_clearly_recovered(
+    recovered_ms, others_ms
+) -> None:
+    """A disk that stays just below the limit would soon lose its leaders again."""
+    tracker = TrendTracker()
+    assert _find_targets(tracker, 0, 5, 5, 300) == {2}
+    for second in range(1, 41):
+        assert _find_targets(tracker, second, 5, 5, 200) == {2}
+    flush_ms = others_ms, others_ms, recovered_ms
+    assert _find_targets(tracker, 41, *flush_ms) == {2}
+    assert _find_targets(tracker, 40 + RECOVERY_S, *flush_ms) == {3}
 
 
 def test_a_healthy_leader_stays_while_it_fills_a_learner() -> None:
