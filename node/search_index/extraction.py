@@ -14,7 +14,7 @@ from mailraft.mime import message_text
 from mailraft.mime.chunked_bytes import ChunkedBytes
 from mailraft.mime.parts import parse_parts
 from mailraft.node.common.interfaces import View
-from mailraft.node.engine.errors import EngineError
+from mailraft.node.engine.errors import EngineError, FileDamagedError
 from mailraft.node.mailstore.queries import queries
 from mailraft.node.search_index import chunks
 from mailraft.node.search_index.chunks import StoredText
@@ -66,9 +66,9 @@ class TextExtractor:
             return StoredText(record.message, text.fingerprint, text.parts)
         try:
             searchable, summary = _parse(queries.locate_body(view, record), source)
-        except EngineError, BodiesPendingError:
-            raise
-        except Exception as error:  # noqa: BLE001 - no message may stop the indexing of the others
+        except Exception as error:  # No message may stop the indexing of the others.
+            if not _concerns_one_message(error):
+                raise
             # A handler that keeps the error would keep its scan, and so the lock on the store.
             position, reason = record.body, repr(error)
             log.warning("cannot index body %d-%d: %s", position.index, position.ordinal, reason)
@@ -79,6 +79,13 @@ class TextExtractor:
         with suppress(ValueError):  # The text is larger than the whole cache.
             self._cache[sha256] = text
         return text
+
+
+def _concerns_one_message(error: Exception) -> bool:
+    """Return whether the messages after the one that has caused an error can still be indexed."""
+    if isinstance(error, FileDamagedError):
+        return bool(error.body_key)
+    return not isinstance(error, EngineError | BodiesPendingError)
 
 
 def _parse(row: queries.BodyRow, source: BodySource) -> tuple[message_text.SearchableText, bytes]:

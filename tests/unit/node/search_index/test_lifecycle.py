@@ -16,8 +16,9 @@ from indexed_node import ACCOUNT, UNDELETE_WINDOW_MS, IndexedNode, make_message,
 from mailraft.mime import message_text
 from mailraft.node.consensus.compaction import CompactionLimits
 from mailraft.node.consensus.settings import RaftSettings
+from mailraft.node.engine.errors import ReadFailedError
 from mailraft.node.mailstore.queries import search_rows
-from mailraft.node.search_index import manager
+from mailraft.node.search_index import extraction, manager
 from mailraft.node.search_index.database import IndexWriter
 from mailraft.node.services.accounts import first_ids
 from mailraft.wire import tokens
@@ -310,6 +311,29 @@ async def test_a_message_that_cannot_be_indexed_is_still_searched(
         monkeypatch.setattr(search_rows, "CHUNK_COST", cost)
         node.texts_read = 0
         assert (await node.find("apple"), node.texts_read) == ({ids[0]}, 1)
+
+
+@pytest.mark.parametrize("body_key", [b"key", b""])
+async def test_a_bad_sector_costs_the_index_only_its_message(
+    node: IndexedNode, monkeypatch: pytest.MonkeyPatch, body_key: bytes
+) -> None:
+    """Damage that is not confined to one body still pauses the index, which would lack all mail."""
+    ids = await node.append([make_message("apple"), make_message("pear"), make_message("pear")])
+    read_message = extraction._read_message
+
+    def fail_for_apple(*arguments) -> bytes:
+        raw = read_message(*arguments)
+        if b"apple" in raw:
+            raise ReadFailedError("While pread: Input/output error", body_key)
+        return raw
+
+    monkeypatch.setattr(extraction, "_read_message", fail_for_apple)
+    for shard in node.index._shards.values():
+        shard.retry_delay_s = 3_600  # The retry would otherwise race with the status.
+    assert await node.index.fill() == (2 if body_key else 0)
+    [status] = await node.index.read_status()
+    assert (status.state == "failed") == (not body_key)
+    assert await node.find("apple") == {ids[0]}
 
 
 async def test_the_index_yields_disk_space_to_mail(node: IndexedNode) -> None:
