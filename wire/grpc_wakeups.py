@@ -46,17 +46,28 @@ class WakeupSocket:
 
         grpcio replaces the socket if all of its channels were closed in the meantime.
         """
+        if self._search() and self._socket is None:
+            self._disable("was not found, because grpcio has changed or gc.freeze() hides it")
+
+    def find_before_freeze(self) -> None:
+        """Look for the socket of a server or of a closed channel, which gc.freeze() would hide.
+
+        If there is none yet, the first channel creates one that `find` can see.
+        """
+        self._search()
+
+    def _search(self) -> bool:
+        """Look for the socket if that is both necessary and possible, and return whether it was."""
         is_known = self._socket is not None and self._socket.fileno() >= 0
         if is_known or self._is_disabled:
-            return
+            return False
         try:
             loop = asyncio.get_running_loop()
         except RuntimeError:
-            return
+            return False
         sockets = map(_get_read_socket, gc.get_referrers(loop))
         self._socket = next(filter(None, sockets), None)
-        if self._socket is None:
-            self._disable("was not found, because grpcio has changed or gc.freeze() hides it")
+        return True
 
     def record_call(self) -> None:
         """Count a call or a streamed message, and now and then discard the surplus bytes."""

@@ -54,6 +54,7 @@ from mailraft.wire.credentials import (
 )
 from mailraft.wire.fairness import usage
 from mailraft.wire.fairness.executor import install_default_executor
+from mailraft.wire.grpc_wakeups import wakeup_socket
 from mailraft.wire.server import factory as server_factory
 from mailraft.wire.server.access import Role
 from mailraft.wire.server.call_stats import pseudonymize
@@ -494,6 +495,7 @@ def _freeze_startup_objects() -> None:
     The collection thresholds stay unchanged. They count objects, and a rejected 4 MiB request
     consists of only a few, so rarer collections would hold a lot of memory.
     """
+    wakeup_socket.find_before_freeze()
     gc.collect()
     gc.freeze()
 

@@ -7,7 +7,6 @@ import logging
 import grpc
 
 from mailraft.wire.credentials import Options
-from mailraft.wire.grpc_wakeups import wakeup_socket
 from mailraft.wire.server.interceptor import Interceptor
 
 log = logging.getLogger(__name__)
@@ -25,9 +24,7 @@ def create_server(options: Options, interceptor: Interceptor) -> grpc.aio.Server
     if reason:
         level = logging.WARNING if is_polling_enabled else logging.INFO
         log.log(level, "serving gRPC with grpc.aio, because %s", reason)
-        server = grpc.aio.server(options=options, interceptors=[interceptor])
-        wakeup_socket.find()  # It cannot be found after the process has called gc.freeze().
-        return server
+        return grpc.aio.server(options=options, interceptors=[interceptor])
     # Even the import could fail with an untested version.
     from mailraft.wire.server.polled import PolledServer  # noqa: PLC0415
 

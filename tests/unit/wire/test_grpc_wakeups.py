@@ -2,9 +2,12 @@
 
 import asyncio
 import socket
+import subprocess
+import sys
 import time
 from types import SimpleNamespace
 
+import pytest
 from tests.unit.router.fakes import fake_cluster, find_method, open_dispatcher
 
 from mailraft.wire import grpc_wakeups
@@ -94,3 +97,28 @@ def test_a_socket_with_other_data_is_reported_and_left_alone(caplog):
         assert count_bytes(reader) == 150
     [record] = caplog.records
     assert "must not be discarded" in record.message
+
+
+START_AND_CALL = """
+import asyncio, grpc
+from mailraft.cluster.process.compose import _freeze_startup_objects
+from mailraft.wire.credentials import Insecure, open_channel
+from mailraft.wire.grpc_wakeups import wakeup_socket
+
+async def main():
+    server = {server}
+    _freeze_startup_objects()
+    async with open_channel("127.0.0.1:1", Insecure()):
+        print(wakeup_socket._socket is not None)
+
+asyncio.run(main())
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("server", ["grpc.aio.server()", "None"])
+def test_the_socket_is_found_if_the_first_channel_opens_after_the_start(server):
+    """A node with seeds first serves with grpc.aio, and connects only after gc.freeze()."""
+    command = [sys.executable, "-c", START_AND_CALL.format(server=server)]
+    result = subprocess.run(command, capture_output=True, text=True, check=True)
+    assert result.stdout == "True\n", result.stderr
