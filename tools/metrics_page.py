@@ -30,6 +30,7 @@ from mailraft.router.aio.collector import DispatchCollector
 from mailraft.router.core.hedging import HedgingPolicy
 from mailraft.router.core.retries import RetryState
 from mailraft.web.core.metrics import WebMetrics
+from mailraft.wire.channels import ChannelCache
 from mailraft.wire.credentials import Insecure
 from mailraft.wire.server.rpc_metrics import RpcMetrics
 
@@ -117,7 +118,9 @@ def _build_voting_monitor() -> VotingMonitor:
     disk: Any = SimpleNamespace(
         start_if_due=lambda: None, take_duration_s=lambda: None, running_s=0.0, error=""
     )
-    return VotingMonitor(view, runtime, disk, is_revoked=lambda _: False)
+    return VotingMonitor(
+        view, runtime, disk, is_revoked=lambda _: False, channels=ChannelCache(Insecure())
+    )
 
 
 def list_rows(registry: CollectorRegistry) -> Iterator[tuple[str, ...]]:

@@ -10,6 +10,8 @@ from mailraft.wire import errors
 
 ACCOUNT_KEY = "x-mailraft-account"
 EPOCH_KEY = "x-mailraft-epoch"
+SMALL_REQUEST_KEY = "x-mailraft-small-request"
+SMALL_REQUEST_METADATA = ((SMALL_REQUEST_KEY, "1"),)
 
 # Printable ASCII is not escaped, except for %, which starts an escape, and spaces, which gRPC
 # strips from both ends.

@@ -15,9 +15,10 @@ from mailraft.router.aio.tunnel import ClientTunnel
 from mailraft.router.core.failures import ConnectFailedError, convert_rpc_error
 from mailraft.router.core.loads import NodeLoads
 from mailraft.router.core.methods import ApiMethod
-from mailraft.wire import callees, errors, tracing
+from mailraft.wire import callees, errors, limits, tracing
 from mailraft.wire import credentials as wire_credentials
 from mailraft.wire.grpc_wakeups import wakeup_socket
+from mailraft.wire.metadata import SMALL_REQUEST_METADATA
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -119,6 +120,8 @@ class NodeConnection:
                 else:
                     call = self._get_callable(method)
                     metadata = self._add_metadata(metadata, names_callee=names_callee)
+                    if method.may_carry_mail and 0 < size_bytes <= limits.RPC_MAX_BYTES:
+                        metadata = (*metadata, *SMALL_REQUEST_METADATA)
                     response = await call(request, timeout=timeout_s, metadata=metadata)
             except grpc.aio.AioRpcError as error:
                 raise self.classify_failure(error, started_s) from None

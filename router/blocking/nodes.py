@@ -36,10 +36,10 @@ from mailraft.router.core.placeholder_map import make_placeholder_map
 from mailraft.router.core.silence_probe import SilenceProbe
 from mailraft.router.core.table import ClusterTopology, WrongClusterError
 from mailraft.v1 import cluster_pb2
-from mailraft.wire import callees, errors, tracing
+from mailraft.wire import callees, errors, limits, tracing
 from mailraft.wire import credentials as wire_credentials
 from mailraft.wire.channels import CALLS_END_S
-from mailraft.wire.metadata import EPOCH_KEY
+from mailraft.wire.metadata import EPOCH_KEY, SMALL_REQUEST_METADATA
 from mailraft.wire.probe import probe_servers
 
 CERTIFICATE_CHECK_INTERVAL_S = 1.0
@@ -215,6 +215,7 @@ class BlockingClusterView:
     ) -> Any:
         stub = self._get_callable(address, method)
         metadata = self._make_metadata(address if names_callee else "")
+        metadata = (*metadata, *_declare_size(method, request))
         try:
             response = stub(request, timeout=timeout_s, metadata=metadata)
         except grpc.RpcError as error:
@@ -224,9 +225,9 @@ class BlockingClusterView:
 
     def _start_unary(self, address: str, method: ApiMethod, request: Any, timeout_s: float) -> Any:
         """Start a unary call and return its grpc.Future, which the caller can cancel."""
-        return self._get_callable(address, method).future(
-            request, timeout=timeout_s, metadata=self._make_metadata(address)
-        )
+        metadata = (*self._make_metadata(address), *_declare_size(method, request))
+        stub = self._get_callable(address, method)
+        return stub.future(request, timeout=timeout_s, metadata=metadata)
 
     def _wait_for_response(self, address: str, future: Any, timeout_s: float | None = None) -> Any:
         """Return the response of a started call, or raise FutureTimeoutError or MailraftError."""
@@ -454,6 +455,12 @@ class BlockingClusterView:
             if query.record(outcome) or (end_s is not None and time.monotonic() >= end_s):
                 break
         return query.result()
+
+
+def _declare_size(method: ApiMethod, request: Any) -> Sequence[tuple[str, str]]:
+    """Return the metadata that keeps a small request from waiting behind large ones."""
+    is_small = method.may_carry_mail and request.ByteSize() <= limits.RPC_MAX_BYTES
+    return SMALL_REQUEST_METADATA if is_small else ()
 
 
 @dataclass(slots=True)

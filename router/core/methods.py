@@ -95,6 +95,11 @@ class ApiMethod:
         return "_".join("stream" if streams else "unary" for streams in sides)
 
     @property
+    def may_carry_mail(self) -> bool:
+        """Whether a server may expect a request of this method to exceed RPC_MAX_BYTES."""
+        return self.route is Route.GATEWAY or self.name in {"AppendMessages", "DeliverMessages"}
+
+    @property
     def is_batchable_mutation(self) -> bool:
         """Whether the method is a short mutation whose small requests can be batched."""
         return self.mutation and self.duration is Duration.SHORT and bool(self.batch_field)

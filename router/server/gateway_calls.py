@@ -29,6 +29,7 @@ from mailraft.wire import callees, errors, feature_levels, limits, submissions, 
 from mailraft.wire.credentials import AnyCredentials
 from mailraft.wire.memory import MIB, process_budget
 from mailraft.wire.memory_waits import hold_memory
+from mailraft.wire.metadata import SMALL_REQUEST_METADATA
 from mailraft.wire.server import access, call_stats, large_requests
 
 PROBE_INTERVAL_S: Final = 1.0  # A gateway is probed at this interval while a call waits for it.
@@ -138,6 +139,9 @@ class GatewayForwarder:
         metadata = (*access.build_forwarding_metadata(method.path), *tracing.build_metadata())
         # Measuring the request would serialize all of it once more.
         may_be_large = method.path in large_requests.GATEWAY_REQUESTS
+        call = call_stats.get_current_call()
+        if may_be_large and call is not None and 0 < call.request_bytes <= limits.RPC_MAX_BYTES:
+            metadata = (*metadata, *SMALL_REQUEST_METADATA)
         connection = self._pool.get_connection(address, streams=may_be_large)
         try:
             async with asyncio.timeout(None) as attempt:

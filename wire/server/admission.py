@@ -183,7 +183,8 @@ class MethodAdmission:
 
         Raises OverloadedError, and the errors of `receive_request`.
         """
-        if self._gateway_request or (self._content_path and not open_call.is_routed):
+        may_be_large = self._gateway_request or (self._content_path and not open_call.is_routed)
+        if may_be_large and metadata.SMALL_REQUEST_KEY not in _read_metadata(context):
             return await self._receive_mail(open_call, context)
         if open_call.is_from_server:
             raw = await incoming.receive_request(context, bytes_max)
@@ -219,8 +220,12 @@ class MethodAdmission:
         budget_s = _get_budget_s(context)
         unread_before = gate.count_unread(open_call.caller)
         arrival_s = time.monotonic()
+        lane = None
+        if may_be_large:
+            # Nothing else is known about a request before it is read.
+            lane = self._path, context.peer(), _read_metadata(context).get(metadata.ACCOUNT_KEY)
         async with large_requests.limit_wait():
-            ticket = await gate.enter(open_call.caller, may_be_large=may_be_large)
+            ticket = await gate.enter(open_call.caller, may_be_large=may_be_large, lane=lane)
         self._server.queue.record_read_wait(
             open_call.caller,
             time.monotonic() - arrival_s,
@@ -314,6 +319,10 @@ class MethodAdmission:
             await seat.wait()
         finally:
             pool.release(size_bytes)
+
+
+def _read_metadata(context: Any) -> dict[str, Any]:
+    return dict(context.invocation_metadata() or ())
 
 
 def _get_budget_s(context: Any) -> float:

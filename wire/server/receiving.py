@@ -6,7 +6,8 @@ by ending its call. Until its read starts, a request waits at the sender under H
 - A caller's first read starts at once, so nobody waits for the slow requests of another caller.
   Only if many large requests have arrived and wait for their turn must it be known for small ones.
 - Its further reads are limited in number. Those that may carry large messages also need space in
-  the memory budget for the maximum size.
+  the memory budget for the maximum size. Those that are declared as small need none.
+- The waiting requests of a caller are divided into *lanes*, which take turns.
 - A read that has been pending for a while is slow. It no longer counts with the maximum size,
   because the resident size of the process shows what has really arrived.
 - If that fills the budget, the latest reads of the callers that have most are refused.
@@ -21,7 +22,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections import deque
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Hashable, Iterable
 from itertools import chain, repeat, takewhile
 from typing import Any, Final
 
@@ -90,6 +91,37 @@ class ReadTicket(_RefusableRead):
         self._gate._release(self)
 
 
+class _Waiters:
+    """The requests of one reader that wait for their places, in the order of their turns."""
+
+    __slots__ = ("_count", "_lanes")
+
+    def __init__(self) -> None:
+        self._lanes: dict[Hashable, deque[asyncio.Future[ReadTicket]]] = {}
+        self._count = 0
+
+    def __len__(self) -> int:
+        return self._count
+
+    def append(self, lane: Hashable, granted: asyncio.Future[ReadTicket]) -> None:
+        self._lanes.setdefault(lane, deque()).append(granted)
+        self._count += 1
+
+    def peek(self) -> asyncio.Future[ReadTicket]:
+        return next(iter(self._lanes.values()))[0]
+
+    def pop(self) -> asyncio.Future[ReadTicket]:
+        """Remove the next request. Unless that was cancelled, its lane moves to the end."""
+        lane, queue = next(iter(self._lanes.items()))
+        granted = queue.popleft()
+        self._count -= 1
+        if not queue:
+            del self._lanes[lane]
+        elif not granted.cancelled():
+            self._lanes[lane] = self._lanes.pop(lane)
+        return granted
+
+
 class _Reader:
     """The requests of one caller that may, or that may not, carry large messages."""
 
@@ -99,7 +131,7 @@ class _Reader:
         self.key = key
         self.may_be_large = key[1]
         self.tickets: dict[ReadTicket, None] = {}
-        self.waiters: deque[asyncio.Future[ReadTicket]] = deque()
+        self.waiters = _Waiters()
 
 
 class ReceiveGate:
@@ -128,7 +160,7 @@ class ReceiveGate:
         self._readers[key] = reader
         return self._issue(reader)
 
-    async def enter(self, caller: str, *, may_be_large: bool) -> ReadTicket:
+    async def enter(self, caller: str, *, may_be_large: bool, lane: Hashable = None) -> ReadTicket:
         """Wait for the place for a read. The caller must limit the time.
 
         Raises OverloadedError if there is no memory for what gRPC buffers in the meantime.
@@ -140,7 +172,7 @@ class ReceiveGate:
         with call_memory.WAITING.hold(call_memory.WAITING_BYTES if may_be_large else 0):
             reader = self._readers.setdefault(key, _Reader(key))
             granted: asyncio.Future[ReadTicket] = asyncio.Future()
-            reader.waiters.append(granted)
+            reader.waiters.append(lane, granted)
             self._waiting[reader] = None
             if self._timer is None:
                 self._timer = asyncio.get_running_loop().call_later(RECHECK_S, self._recheck)
@@ -251,8 +283,8 @@ class ReceiveGate:
 
     def _grant(self, reader: _Reader) -> None:
         waiters = reader.waiters
-        while waiters and (waiters[0].cancelled() or self._has_capacity(reader)):
-            granted = waiters.popleft()
+        while waiters and (waiters.peek().cancelled() or self._has_capacity(reader)):
+            granted = waiters.pop()
             if not granted.cancelled():
                 granted.set_result(self._issue(reader))
         if not waiters:

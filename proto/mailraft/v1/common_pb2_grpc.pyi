@@ -44,6 +44,8 @@ Metadata keys, which let a proxy route a call without parsing it:
 * `x-mailraft-epoch` is the decimal epoch of the cluster map that the sender used for routing. A
   node that has a newer map and does not hold the shard returns STALE_ROUTE with the current
   epoch. A node never forwards a call that has this key, and limits it to 4 MiB.
+* `x-mailraft-small-request`, with any value, limits a call that may carry mail to 4 MiB. The
+  call then does not wait until the server has read the large requests of the same caller.
 
 Errors are defined in error.proto. Every call for an account can return the following reasons,
 which are not repeated at each RPC: ACCOUNT_NOT_FOUND, BAD_FIELD, NO_LEADER, NOT_LEADER,

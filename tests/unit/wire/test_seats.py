@@ -11,7 +11,7 @@ import pytest
 from mailraft.client.ids import RequestIdGenerator
 from mailraft.router.server import buffered_uploads, handlers
 from mailraft.v1 import blob_pb2
-from mailraft.wire import errors, feature_levels, limits
+from mailraft.wire import errors, feature_levels, limits, metadata
 from mailraft.wire.fairness import fair_queue, seat_limit, usage
 from mailraft.wire.memory import MIB, process_budget
 from mailraft.wire.server import access, admission, call_memory, incoming, receiving
@@ -28,6 +28,7 @@ READ = "/mailraft.v1.MessageService/GetMessage"
 MAP = "/mailraft.v1.ClusterService/GetClusterMap"
 HEALTH = "/grpc.health.v1.Health/Check"
 STATUS = "/mailraft.v1.AdminService/GetClusterStatus"
+DELIVER = "/mailraft.v1.MessageService/DeliverMessages"
 UPLOAD = "/mailraft.v1.BlobService/UploadBlob"
 DOWNLOAD = "/mailraft.v1.BlobService/DownloadBlob"
 WATCH = "/mailraft.v1.MessageService/Watch"
@@ -463,6 +464,44 @@ async def test_a_call_that_has_waited_releases_its_memory(server):
     server.released.set()
     await asyncio.gather(*server.tasks)
     assert call_memory.QUEUED.used_bytes == used_bytes
+
+
+async def start_unread_deliveries(server, count):
+    """Start deliveries that do not arrive, and so take all places for reading, and return them."""
+    contexts = [Context() for _ in range(receiving.MAIL_RECEIVES_MAX + count)]
+    for context in contexts:
+        await server.call(context, DELIVER, is_sent=False)
+    server.released.set()
+    return contexts
+
+
+async def test_a_delivery_that_is_declared_as_small_does_not_wait_for_large_ones(server):
+    """The declaration lowers the size limit, so it is no way around the limits of large ones."""
+    await start_unread_deliveries(server, 3)
+    await server.call(Context(), DELIVER)
+    assert server.started == 0
+    await server.call(Context(metadata=metadata.SMALL_REQUEST_METADATA), DELIVER)
+    assert server.started == 1
+    large = Context(metadata=metadata.SMALL_REQUEST_METADATA)
+    large.requests.put_nowait(bytes(incoming.REQUEST_MAX_BYTES + 1))
+    await server.call(large, DELIVER, is_sent=False)
+    assert (large.status, server.started) == (errors.LimitReachedError.code, 1)
+
+
+@pytest.mark.parametrize("difference", ["method", "connection", "account"])
+async def test_the_unread_requests_of_a_caller_take_turns(server, difference):
+    """A plain stub's small request waits for one of the large ones, instead of all twenty."""
+    large = await start_unread_deliveries(server, 20)
+    small = Context(metadata=[(metadata.ACCOUNT_KEY, "bob")] if difference == "account" else ())
+    if difference == "connection":
+        small.peer = lambda: "another connection"
+    path = DELIVER.replace("Deliver", "Append") if difference == "method" else DELIVER
+    task = await server.call(small, path)
+    assert not task.done()
+    for context in large[:2]:
+        await context.send(blob_pb2.UploadBlobRequest())
+    await settle()
+    assert task.result() == b""
 
 
 async def test_a_short_queue_does_not_need_the_memory_of_the_long_ones(server):

@@ -14,13 +14,13 @@ from unittest.mock import AsyncMock
 import grpc
 import pytest
 from tests.unit.router.aio.test_hedging import KIND, delay, make_read, prime_latencies
-from tests.unit.router.fakes import FakeCluster, fake_cluster, make_delivery
+from tests.unit.router.fakes import FakeCluster, fake_cluster, make_delivery, open_dispatcher
 
 from mailraft.router.blocking.dispatch import BlockingDispatcher
 from mailraft.router.core.failures import LostError
 from mailraft.router.core.methods import get_method
-from mailraft.v1 import blob_pb2, common_pb2, error_pb2, mailbox_pb2
-from mailraft.wire import errors
+from mailraft.v1 import address_delivery_pb2, blob_pb2, common_pb2, error_pb2, mailbox_pb2
+from mailraft.wire import credentials, errors, metadata
 from mailraft.wire.credentials import Insecure
 from waiting import wait_until
 
@@ -284,3 +284,20 @@ async def test_concurrent_refreshes_share_one_query_with_the_known_epoch() -> No
 
         assert await run_with_dispatcher(cluster, work) == 7
         assert known_epochs == [0, 1]
+
+
+@pytest.mark.parametrize("is_blocking", [True, False])
+@pytest.mark.parametrize("size_bytes", [100, 5_000_000])
+async def test_only_a_small_request_is_declared_as_small(
+    monkeypatch: pytest.MonkeyPatch, is_blocking: bool, size_bytes: int
+) -> None:
+    """A server would refuse a large one with that declaration, and delay a small one without it."""
+    unlimited = [*credentials.SERVER_OPTIONS, ("grpc.max_receive_message_length", -1)]
+    monkeypatch.setattr(credentials, "SERVER_OPTIONS", list(dict(unlimited).items()))
+    request = address_delivery_pb2.DeliverToAddressesRequest(raw=bytes(size_bytes))
+    async with fake_cluster(1) as cluster, open_dispatcher(cluster) as dispatcher:
+        if is_blocking:
+            await run_with_dispatcher(cluster, lambda each: call(each, request, 30))
+        else:
+            await dispatcher.unary(get_method(request), request, time.monotonic() + 30)
+    assert (metadata.SMALL_REQUEST_KEY in cluster.nodes[1].metadata[-1]) == (size_bytes == 100)
