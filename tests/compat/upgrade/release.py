@@ -25,6 +25,11 @@ class InstalledRelease:
     version: str
     python: Path
 
+    @property
+    def directory(self) -> Path:
+        """The files of the release's commit."""
+        return self.python.parents[2]
+
 
 def install_release(version: str = "") -> InstalledRelease:
     """Return a release, by default the last one, installing it first if necessary."""
@@ -55,7 +60,6 @@ def _unpack(commit: str, directory: Path) -> None:
     archive = subprocess.run(
         ["git", "-C", str(ROOT), "archive", commit], capture_output=True, check=True
     )
-    # Use tar, because tarfile has a safe extraction filter only since Python 3.11.4.
     subprocess.run(["tar", "-x", "-C", str(directory)], input=archive.stdout, check=True)
 
 
