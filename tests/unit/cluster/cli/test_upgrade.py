@@ -143,7 +143,7 @@ def test_a_leader_that_is_too_old_is_reported(fake: FakeCluster) -> None:
 
 @pytest.mark.parametrize("option", ["--yes", "--dry-run"])
 def test_finalize_fails_if_an_old_node_leads(fake: FakeCluster, monkeypatch, option) -> None:
-    """An old leader of the meta group sees nothing to raise, but the command names the old nodes."""
+    """An old meta leader sees nothing to raise, but the command names the old nodes."""
 
     async def keep_level(*_: object, **__: object) -> int:
         return 8
