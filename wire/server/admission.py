@@ -220,12 +220,12 @@ class MethodAdmission:
         budget_s = _get_budget_s(context)
         unread_before = gate.count_unread(open_call.caller)
         arrival_s = time.monotonic()
-        lane = None
+        flow = None
         if may_be_large:
             # Nothing else is known about a request before it is read.
-            lane = self._path, context.peer(), _read_metadata(context).get(metadata.ACCOUNT_KEY)
+            flow = self._path, context.peer(), _read_metadata(context).get(metadata.ACCOUNT_KEY)
         async with large_requests.limit_wait():
-            ticket = await gate.enter(open_call.caller, may_be_large=may_be_large, lane=lane)
+            ticket = await gate.enter(open_call.caller, may_be_large=may_be_large, flow=flow)
         self._server.queue.record_read_wait(
             open_call.caller,
             time.monotonic() - arrival_s,

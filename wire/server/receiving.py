@@ -7,7 +7,7 @@ by ending its call. Until its read starts, a request waits at the sender under H
   Only if many large requests have arrived and wait for their turn must it be known for small ones.
 - Its further reads are limited in number. Those that may carry large messages also need space in
   the memory budget for the maximum size. Those that are declared as small need none.
-- The waiting requests of a caller are divided into *lanes*, which take turns.
+- The waiting requests of a caller are divided into *flows*, which take turns.
 - A read that has been pending for a while is slow. It no longer counts with the maximum size,
   because the resident size of the process shows what has really arrived.
 - If that fills the budget, the latest reads of the callers that have most are refused.
@@ -94,31 +94,31 @@ class ReadTicket(_RefusableRead):
 class _Waiters:
     """The requests of one reader that wait for their places, in the order of their turns."""
 
-    __slots__ = ("_count", "_lanes")
+    __slots__ = ("_count", "_flows")
 
     def __init__(self) -> None:
-        self._lanes: dict[Hashable, deque[asyncio.Future[ReadTicket]]] = {}
+        self._flows: dict[Hashable, deque[asyncio.Future[ReadTicket]]] = {}
         self._count = 0
 
     def __len__(self) -> int:
         return self._count
 
-    def append(self, lane: Hashable, granted: asyncio.Future[ReadTicket]) -> None:
-        self._lanes.setdefault(lane, deque()).append(granted)
+    def append(self, flow: Hashable, granted: asyncio.Future[ReadTicket]) -> None:
+        self._flows.setdefault(flow, deque()).append(granted)
         self._count += 1
 
     def peek(self) -> asyncio.Future[ReadTicket]:
-        return next(iter(self._lanes.values()))[0]
+        return next(iter(self._flows.values()))[0]
 
     def pop(self) -> asyncio.Future[ReadTicket]:
-        """Remove the next request. Unless that was cancelled, its lane moves to the end."""
-        lane, queue = next(iter(self._lanes.items()))
+        """Remove the next request. Unless that was cancelled, its flow moves to the end."""
+        flow, queue = next(iter(self._flows.items()))
         granted = queue.popleft()
         self._count -= 1
         if not queue:
-            del self._lanes[lane]
+            del self._flows[flow]
         elif not granted.cancelled():
-            self._lanes[lane] = self._lanes.pop(lane)
+            self._flows[flow] = self._flows.pop(flow)
         return granted
 
 
@@ -160,7 +160,7 @@ class ReceiveGate:
         self._readers[key] = reader
         return self._issue(reader)
 
-    async def enter(self, caller: str, *, may_be_large: bool, lane: Hashable = None) -> ReadTicket:
+    async def enter(self, caller: str, *, may_be_large: bool, flow: Hashable = None) -> ReadTicket:
         """Wait for the place for a read. The caller must limit the time.
 
         Raises OverloadedError if there is no memory for what gRPC buffers in the meantime.
@@ -172,7 +172,7 @@ class ReceiveGate:
         with call_memory.WAITING.hold(call_memory.WAITING_BYTES if may_be_large else 0):
             reader = self._readers.setdefault(key, _Reader(key))
             granted: asyncio.Future[ReadTicket] = asyncio.Future()
-            reader.waiters.append(lane, granted)
+            reader.waiters.append(flow, granted)
             self._waiting[reader] = None
             if self._timer is None:
                 self._timer = asyncio.get_running_loop().call_later(RECHECK_S, self._recheck)
