@@ -25,7 +25,7 @@ from mailraft.cluster.errors import MapFileError, TooOldError
 from mailraft.common.background import BackgroundTask, OnFailure
 from mailraft.node.common.timer import NodeTimer
 from mailraft.v1 import cluster_pb2, cluster_pb2_grpc
-from mailraft.wire import election_timeout, heartbeats
+from mailraft.wire import callees, election_timeout, heartbeats
 from mailraft.wire.credentials import CONNECT_MAX_MS, OWN_CONNECTION, AnyCredentials, open_channel
 
 log = logging.getLogger(__name__)
@@ -177,7 +177,8 @@ class MapFollower:
             stub = cluster_pb2_grpc.ClusterServiceStub(channel)
             # The first update is the whole map, because this node may lack its feature level.
             request = cluster_pb2.WatchClusterMapRequest()
-            updates = stub.WatchClusterMap(request).__aiter__()
+            callee = callees.name_node(current.cluster_id, peer.node, peer.address)
+            updates = aiter(stub.WatchClusterMap(request, metadata=callees.build_metadata(callee)))
             while True:
                 timeout_s = heartbeats.get_silence_limit_s(self._maps.feature_level)
                 # The nodes that a forced recovery has abandoned must not keep watching each other.

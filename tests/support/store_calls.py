@@ -54,12 +54,12 @@ def record_store_calls() -> Iterator[StoreCalls]:
         _is_batched.set(True)  # Each batch has its own task, and therefore its own context.
         await send_batch(queue, batch)
 
-    async def record_unary(connection, method, request, *arguments, frequent=False):
+    async def record_unary(connection, method, request, *arguments, frequent=False, **options):
         if _is_batched.get():
             count(calls.batched, method, request)
         else:
             count(calls.tunneled if frequent else calls.separate, method, request)
-        return await unary(connection, method, request, *arguments, frequent=frequent)
+        return await unary(connection, method, request, *arguments, frequent=frequent, **options)
 
     def record_stream(connection, method, request, *arguments):
         count(calls.separate, method, request)

@@ -6,6 +6,7 @@ Messages are serialized, and the real stubs and handlers run on both sides.
 from __future__ import annotations
 
 import asyncio
+import contextvars
 import inspect
 import time
 from functools import partial
@@ -89,6 +90,7 @@ class SimulatedCall:
         self._deadline_s = None if timeout is None else time.monotonic() + timeout
         self._status = None
         self._handler_task = None
+        self._done_callbacks = []
         self._timer = None
         if timeout is not None:
             expire = partial(self.end, grpc.StatusCode.DEADLINE_EXCEEDED, "Deadline Exceeded")
@@ -108,6 +110,7 @@ class SimulatedCall:
         self._status = code, details, trailers
         self._responses.put_nowait(_END)
         self._network.close_call(self)
+        self._run_done_callbacks()
         if self._timer is not None:
             self._timer.cancel()
         if self._handler_task not in (None, asyncio.current_task()):
@@ -146,6 +149,20 @@ class SimulatedCall:
 
     async def code(self):
         return self._status[0]
+
+    async def trailing_metadata(self):
+        return self._status[2]
+
+    def add_done_callback(self, callback):
+        # The callback belongs to the caller's process, although the server may end the call.
+        self._done_callbacks.append((callback, contextvars.copy_context()))
+        if self._status is not None:
+            self._run_done_callbacks()
+
+    def _run_done_callbacks(self):
+        for callback, context in self._done_callbacks:
+            asyncio.get_running_loop().call_soon(callback, self, context=context)
+        self._done_callbacks.clear()
 
     async def details(self):
         return self._status[1]

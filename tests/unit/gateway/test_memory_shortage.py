@@ -110,7 +110,7 @@ async def test_a_large_request_is_reserved_until_its_call_ends() -> None:
     used_bytes = pool.used_bytes
     request = delivery_pb2.DeliverMessagesRequest()
     request.deliveries.add().content.raw = bytes(5 * MIB)
-    context = AsyncMock()
+    context = AsyncMock(invocation_metadata=tuple)
     context.read.return_value = request.SerializeToString()
     server = Admission(CallerLimiter(CallerLimits()), None)
     method = MethodAdmission(server, "/mailraft.v1.MessageService/DeliverMessages", streaming=False)

@@ -29,6 +29,8 @@ from virtual_time import in_virtual_time
 
 
 class _FakeMaps:
+    cluster_id = "fake"
+
     def peers(self) -> Sequence[Peer]:
         return ()
 
