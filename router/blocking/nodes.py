@@ -14,11 +14,12 @@ from weakref import WeakValueDictionary
 
 import grpc
 
+from mailraft.router.blocking.silence import NodeCheck
 from mailraft.router.core import node_probe
 from mailraft.router.core.attempts import ReplicaTarget
 from mailraft.router.core.balancer import Balancer
-from mailraft.router.core.call import AttemptPlan, RoutedCall
-from mailraft.router.core.failures import CLIENT_CLOSED
+from mailraft.router.core.call import LEADER_SILENT_S, AttemptPlan, RoutedCall
+from mailraft.router.core.failures import CLIENT_CLOSED, convert_rpc_error
 from mailraft.router.core.leader_probe import PROBE_PAUSE_FIRST_S, PROBE_TIMEOUT_S, LeaderProbe
 from mailraft.router.core.loads import NodeLoads
 from mailraft.router.core.map_refresh import (
@@ -32,12 +33,13 @@ from mailraft.router.core.map_refresh import (
 )
 from mailraft.router.core.methods import ApiMethod, Route
 from mailraft.router.core.placeholder_map import make_placeholder_map
+from mailraft.router.core.silence_probe import SilenceProbe
 from mailraft.router.core.table import ClusterTopology, WrongClusterError
 from mailraft.v1 import cluster_pb2
+from mailraft.wire import callees, errors, limits, tracing
 from mailraft.wire import credentials as wire_credentials
-from mailraft.wire import errors, tracing
 from mailraft.wire.channels import CALLS_END_S
-from mailraft.wire.metadata import EPOCH_KEY
+from mailraft.wire.metadata import EPOCH_KEY, SMALL_REQUEST_METADATA
 from mailraft.wire.probe import probe_servers
 
 CERTIFICATE_CHECK_INTERVAL_S = 1.0
@@ -67,12 +69,14 @@ class BlockingClusterView:
         self._callables: dict[tuple[str, str], Any] = {}
         self._file_version = credentials.file_version()
         self._certificates_checked_s = -math.inf
-        # These channels have an earlier certificate. The value is the time at which to close one.
+        # These channels have been replaced. The value is the time at which to close one.
         self._retired: dict[grpc.Channel, float] = {}
+        self._redials = callees.RedialLimiter()
         self._balancer: Balancer | None = None
         self._map_refresh: MapRefresh | None = None
         # The key is a shard and its leader's address. A probe lives while a call waits for it.
         self._probes: WeakValueDictionary[tuple[int, str], LeaderProbe] = WeakValueDictionary()
+        self._silence_probes: WeakValueDictionary[str, SilenceProbe] = WeakValueDictionary()
         self._closed = False
         # The routers' response to GetCapabilities, which is requested only if `direct` is False.
         self.capabilities: cluster_pb2.GetCapabilitiesResponse | None = None
@@ -98,13 +102,38 @@ class BlockingClusterView:
         self, call: RoutedCall, attempt: AttemptPlan, method: ApiMethod, request: Any
     ) -> Any:
         """Send one attempt of a unary call and return the response, or raise MailraftError."""
+        address = attempt.endpoint.address
         if attempt.slow_after_s is None:
-            address = attempt.endpoint.address
             with self._loads.measure_attempt(address, sampled=call.hedge_key is not None):
+                if call.needs_silence_probe(attempt):
+                    return self._send_checked(attempt, method, request, self.monitor_node(address))
                 return self._call_unary(address, method, request, attempt.timeout_s)
         if call.destination.target is ReplicaTarget.LEADER:
-            return self._send_to_leader(call.destination.shard, attempt, method, request)
+            check = self.monitor_leader(address, call.destination.shard)
+            return self._send_checked(attempt, method, request, check)
         return self._send_hedged(call, attempt, method, request)
+
+    def monitor_leader(self, address: str, shard: int) -> NodeCheck:
+        """Return the check that ends a wait for a silent leader once it has been replaced."""
+        probe: LeaderProbe | None = None  # This reference keeps the shared probe alive.
+
+        def check(_waiting_since_s: float) -> errors.MailraftError | None:
+            nonlocal probe
+            probe = self._probe_leader(shard, address)
+            return probe.abandon_attempt() if probe.is_replaced else None
+
+        return check
+
+    def monitor_node(self, address: str) -> NodeCheck:
+        """Return the check that ends a long read if its node is silent while others respond."""
+        probe: SilenceProbe | None = None  # This reference keeps the shared probe alive.
+
+        def check(waiting_since_s: float) -> errors.MailraftError | None:
+            nonlocal probe
+            probe = self._probe_node(address)
+            return probe.abandon_attempt() if probe.should_abandon(waiting_since_s) else None
+
+        return check
 
     def invoke(self, address: str, method: ApiMethod, request: Any, timeout_s: float | None) -> Any:
         """Invoke a gRPC method and return its response, or the iterator of a response stream.
@@ -112,14 +141,16 @@ class BlockingClusterView:
         For a client-streaming method, `request` is an iterator. Failures raise grpc.RpcError.
         """
         return self._get_callable(address, method)(
-            request, timeout=timeout_s, metadata=self._make_metadata()
+            request, timeout=timeout_s, metadata=self._make_metadata(address)
         )
 
     def classify_failure(self, address: str, error: grpc.RpcError) -> errors.MailraftError:
         """Convert the gRPC error of an attempt to a MailraftError and update the node's health."""
         if self._closed:
             return errors.FailedPreconditionError(CLIENT_CLOSED)
-        return self._loads.record_failure(address, errors.from_rpc_error(error))
+        if callees.is_refusal(error):
+            self._redial(address)
+        return self._loads.record_failure(address, convert_rpc_error(address, error))
 
     def refresh_map(self, timeout_s: float = REFRESH_TIMEOUT_S) -> None:
         """Install a newer cluster map if a server has one; otherwise keep the current map.
@@ -173,9 +204,20 @@ class BlockingClusterView:
 
     # ---- waiting for a response ------------------------------------------------------------------
 
-    def _call_unary(self, address: str, method: ApiMethod, request: Any, timeout_s: float) -> Any:
+    def _call_unary(
+        self,
+        address: str,
+        method: ApiMethod,
+        request: Any,
+        timeout_s: float,
+        *,
+        names_callee: bool = True,
+    ) -> Any:
+        stub = self._get_callable(address, method)
+        metadata = self._make_metadata(address if names_callee else "")
+        metadata = (*metadata, *_declare_size(method, request))
         try:
-            response = self.invoke(address, method, request, timeout_s)
+            response = stub(request, timeout=timeout_s, metadata=metadata)
         except grpc.RpcError as error:
             raise self.classify_failure(address, error) from None
         self._loads.record_response(address)
@@ -183,9 +225,9 @@ class BlockingClusterView:
 
     def _start_unary(self, address: str, method: ApiMethod, request: Any, timeout_s: float) -> Any:
         """Start a unary call and return its grpc.Future, which the caller can cancel."""
-        return self._get_callable(address, method).future(
-            request, timeout=timeout_s, metadata=self._make_metadata()
-        )
+        metadata = (*self._make_metadata(address), *_declare_size(method, request))
+        stub = self._get_callable(address, method)
+        return stub.future(request, timeout=timeout_s, metadata=metadata)
 
     def _wait_for_response(self, address: str, future: Any, timeout_s: float | None = None) -> Any:
         """Return the response of a started call, or raise FutureTimeoutError or MailraftError."""
@@ -196,11 +238,13 @@ class BlockingClusterView:
         self._loads.record_response(address)
         return response
 
-    def _send_to_leader(
-        self, shard: int, attempt: AttemptPlan, method: ApiMethod, request: Any
+    def _send_checked(
+        self, attempt: AttemptPlan, method: ApiMethod, request: Any, check: NodeCheck
     ) -> Any:
-        """Return the leader's response, or fail the attempt once a silent leader is replaced."""
-        address, wait_s = attempt.endpoint.address, attempt.slow_after_s
+        """Return the response to an attempt, or raise the error with which `check` ends it."""
+        address = attempt.endpoint.address
+        started_s = time.monotonic()
+        wait_s = LEADER_SILENT_S if attempt.slow_after_s is None else attempt.slow_after_s
         future = self._start_unary(address, method, request, attempt.timeout_s)
         try:
             while True:
@@ -208,11 +252,34 @@ class BlockingClusterView:
                     return self._wait_for_response(address, future, wait_s)
                 except grpc.FutureTimeoutError:
                     wait_s = PROBE_PAUSE_FIRST_S
-                probe = self._probe_leader(shard, address)
-                if probe.is_replaced:
-                    raise probe.abandon_attempt()
+                if error := check(started_s):
+                    raise error
         finally:
             future.cancel()
+
+    def _probe_node(self, address: str) -> SilenceProbe:
+        """Return the probe of a slow read's node, after running its next round if that is due."""
+        with self._lock:
+            probe = self._silence_probes.setdefault(address, SilenceProbe(self.balancer, address))
+            if not probe.is_round_due:
+                return probe
+            probe.start_round()
+        try:
+            self._ping([address], probe)
+            self._ping(probe.choose_others(), probe)
+        finally:
+            probe.finish_round()
+        return probe
+
+    def _ping(self, addresses: Sequence[str], probe: SilenceProbe) -> None:
+        """Send a probe's request to some nodes, and record their responses in the loads."""
+        futures = {
+            each: self._start_unary(each, GET_MAP, probe.request, probe.timeout_s)
+            for each in addresses
+        }
+        for address, future in futures.items():
+            with suppress(errors.MailraftError, grpc.FutureCancelledError):
+                self._wait_for_response(address, future)
 
     def _probe_leader(self, shard: int, address: str) -> LeaderProbe:
         """Return the probe of a silent leader, after running its next round if that is due."""
@@ -293,6 +360,18 @@ class BlockingClusterView:
         for channel in channels:
             channel.close()
 
+    def _redial(self, address: str) -> None:
+        """Replace the channels to an address, so that its host name is resolved again."""
+        with self._lock:
+            if self._redials.try_redial(address):
+                self._retire([key for key in self._channels if key[0] == address])
+
+    def _retire(self, keys: Sequence[tuple[str, bool]]) -> None:
+        """Send no further calls over some channels. The caller holds the lock."""
+        for key in keys:
+            self._retired[self._channels.pop(key)] = time.monotonic() + CALLS_END_S
+        self._callables.clear()
+
     def _reload_certificates(self) -> None:
         """Use new channels if the certificates have changed. Running calls keep the old ones."""
         now_s = time.monotonic()
@@ -303,9 +382,7 @@ class BlockingClusterView:
             file_version = self._credentials.file_version()
             if file_version and file_version != self._file_version:
                 self._file_version = file_version
-                self._retired.update(dict.fromkeys(self._channels.values(), now_s + CALLS_END_S))
-                self._channels.clear()
-                self._callables.clear()
+                self._retire(list(self._channels))
             expired = [channel for channel, end_s in self._retired.items() if end_s <= now_s]
             for channel in expired:
                 del self._retired[channel]
@@ -335,10 +412,13 @@ class BlockingClusterView:
                 )
             return stub
 
-    def _make_metadata(self) -> Sequence[tuple[str, str]]:
-        balancer = self._balancer
-        epoch = 0 if balancer is None else balancer.table.epoch
-        return (*(((EPOCH_KEY, str(epoch)),) if epoch else ()), *tracing.build_metadata())
+    def _make_metadata(self, address: str) -> Sequence[tuple[str, str]]:
+        """Return the metadata of a call to the node at an address, or to any server for ""."""
+        topology = self.known_topology
+        if topology is None or not topology.epoch:
+            return tracing.build_metadata()
+        callee = callees.build_metadata(topology.callees.get(address, ""))
+        return ((EPOCH_KEY, str(topology.epoch)), *callee, *tracing.build_metadata())
 
     def _install(self, cluster_map: cluster_pb2.ClusterMap) -> None:
         """Install a newer cluster map and any leader hints. Ignore an invalid or foreign map."""
@@ -360,8 +440,13 @@ class BlockingClusterView:
         """Query one server after another. No further server is queried after `end_s`."""
         for address in query.addresses:
             try:
+                # A router that has taken over the address of a node knows where that node is now.
                 outcome = self._call_unary(
-                    address, query.method, query.request, FETCH_ATTEMPT_TIMEOUT_S
+                    address,
+                    query.method,
+                    query.request,
+                    FETCH_ATTEMPT_TIMEOUT_S,
+                    names_callee=False,
                 )
             except errors.FailedPreconditionError:
                 raise  # The client is closed.
@@ -370,6 +455,12 @@ class BlockingClusterView:
             if query.record(outcome) or (end_s is not None and time.monotonic() >= end_s):
                 break
         return query.result()
+
+
+def _declare_size(method: ApiMethod, request: Any) -> Sequence[tuple[str, str]]:
+    """Return the metadata that keeps a small request from waiting behind large ones."""
+    is_small = method.may_carry_mail and request.ByteSize() <= limits.RPC_MAX_BYTES
+    return SMALL_REQUEST_METADATA if is_small else ()
 
 
 @dataclass(slots=True)
