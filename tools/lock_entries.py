@@ -6,10 +6,12 @@ Usage:
     --extras EXTRA...  everything that mailraft needs with these extras, for deploy/install.sh
     --all              every package except the site generator, for `make venv`
 
-The last two forms leave out bonsai, with a notice, on a machine that cannot compile it.
+The last two forms leave out bonsai, with a notice, on a machine that would have to compile it
+and cannot.
 """
 
 import os
+import platform
 import re
 import shlex
 import subprocess
@@ -27,7 +29,7 @@ _ENTRY = re.compile(
     r"^(?P<name>[\w.-]+)==(?:.*\\\n)*.*\n(?P<via>(?:    # .*\n)*)", re.MULTILINE | re.ASCII
 )
 SITE_PACKAGES = ["markdown", "pymdown-extensions", "zensical", "zensical-ui"]
-# bonsai, the LDAP client, has no wheel for Linux and is compiled against these headers.
+# bonsai, the LDAP client, has a wheel only for x86-64, and is otherwise compiled against these headers.
 LDAP_HEADERS = ("Python.h", "ldap.h", "sasl/sasl.h")
 LDAP_NOTICE = (
     "notice: bonsai is not installed, so LDAP logins are unavailable; "
@@ -101,9 +103,14 @@ def has_headers(headers: Iterable[str]) -> bool:
     return True
 
 
+def can_install_bonsai() -> bool:
+    """Return whether bonsai has a wheel for this machine, or can be compiled here."""
+    return platform.machine() == "x86_64" or has_headers(LDAP_HEADERS)
+
+
 def drop_unbuildable(names: list[str]) -> list[str]:
     """Return the names without the optional packages that this machine cannot compile."""
-    if "bonsai" not in names or has_headers(LDAP_HEADERS):
+    if "bonsai" not in names or can_install_bonsai():
         return names
     print(LDAP_NOTICE, file=sys.stderr)
     return [name for name in names if name != "bonsai"]

@@ -1,8 +1,9 @@
 """Builds the wheels that a bundle contains, so that a host needs neither a compiler nor PyPI.
 
 The dependencies are those of requirements.lock, and pip verifies their hashes. They are fetched for
-the Python of the hosts, whichever version runs the setup. The LDAP client has no published wheel,
-so its source is kept in `wheels/sources`, for the hosts that cannot use the workstation's build.
+the Python of the hosts, whichever version runs the setup. The LDAP client has a wheel only for
+x86-64. Elsewhere, its source is kept in `wheels/sources`, for the hosts that cannot use the
+workstation's build.
 """
 
 from __future__ import annotations
@@ -40,8 +41,8 @@ _SOURCES = "sources"
 _RECORD = "program.json"
 _SBOM = "sbom.cdx.json"
 _BUILD_HINT = (
-    "the build needs access to PyPI and the Debian package g++; LDAP logins also need "
-    "libldap2-dev, libsasl2-dev and the header files of Python"
+    "the build needs access to PyPI and the Debian package g++; except on x86-64, LDAP logins "
+    "also need libldap2-dev, libsasl2-dev and the header files of Python"
 )
 # The default commands of conda and pyenv would make the hosts search for shared libraries in the
 # directory of the workstation's Python, which may belong to any user there.

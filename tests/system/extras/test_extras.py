@@ -18,7 +18,7 @@ from tests.system.extras.environments import ROOT, InstalledEnvironment
 from tests.system.load_test.installation import build_wheel
 
 from local_up import log_in
-from lock_entries import LDAP_HEADERS, has_headers
+from lock_entries import can_install_bonsai
 from login_hook import HOOK_PASSWORD, SHARED_SECRET, run_hook
 from mailraft.cluster.cli import COMMANDS
 from mailraft.cluster.local import ports
@@ -302,7 +302,7 @@ async def test_gateway_with_rspamd(install, cluster):
 
 async def test_gateway_with_ldap(install, cluster):
     """A gateway starts with the LDAP back end, and its worker can load the LDAP client."""
-    if not has_headers(LDAP_HEADERS):
+    if not can_install_bonsai():
         pytest.skip("the headers of OpenLDAP are not installed")
     environment = install("gateway,ldap")
     await environment.import_modules(*OPTIONAL_GATEWAY_MODULES["ldap"])

@@ -127,7 +127,7 @@ def build_program(directory, monkeypatch, files):
     """Return the members of a program from this checkout, whose wheels are these empty files."""
 
     def write_wheels(_work, _extras, wheels):
-        (wheels / "cpython-313").mkdir(parents=True)
+        (wheels / "sources").mkdir(parents=True)
         for name in ("mailraft-1-py3-none-linux_x86_64.whl", *files):
             (wheels / name).touch()
 
@@ -147,7 +147,7 @@ def test_a_bundle_lists_only_its_own_packages(extras, tmp_path, monkeypatch):
     for component in components:
         stem = f"{component['name'].replace('-', '_')}-{component['version']}"
         is_source = component["name"] == "bonsai"
-        files.append(f"cpython-313/{stem}.tar.gz" if is_source else f"{stem}-py3-none-any.whl")
+        files.append(f"sources/{stem}.tar.gz" if is_source else f"{stem}-py3-none-any.whl")
     document = json.loads(build_program(tmp_path, monkeypatch, files)["program/sbom.cdx.json"])
     validate(document)
     assert document["components"] == components

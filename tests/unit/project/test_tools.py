@@ -55,7 +55,8 @@ def test_the_real_lock_pins_the_build_tools() -> None:
 def test_bonsai_is_left_out_where_it_cannot_be_compiled(
     arguments: list[str], monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """A missing header or compiler removes only bonsai from an installation, with one notice."""
+    """Without a wheel, a missing header or compiler removes only bonsai, with one notice."""
+    monkeypatch.setattr("platform.machine", lambda: "aarch64")
     monkeypatch.setenv("CC", "true")
     lock_entries.main(arguments)
     complete = capsys.readouterr()
@@ -68,6 +69,9 @@ def test_bonsai_is_left_out_where_it_cannot_be_compiled(
         lock_entries.main(arguments)
         expected = complete.out.replace(bonsai, ""), lock_entries.LDAP_NOTICE + "\n"
         assert capsys.readouterr() == expected
+    monkeypatch.setattr("platform.machine", lambda: "x86_64")
+    lock_entries.main(arguments)
+    assert capsys.readouterr() == complete
 
 
 def test_all_entries_of_the_lock_are_installed(
