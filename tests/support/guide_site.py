@@ -23,11 +23,17 @@ import outside_provider
 from debian_hosts import Machine, Release, wait_until
 from tidy import ROOT
 
-GUIDE_PAGES = ("docs/mail-server.md", "docs/upgrade.md", "docs/setup.md", "docs/install-by-hand.md")
+GUIDE_PAGES = (
+    "docs/mail-server.md",
+    "docs/upgrade.md",
+    "docs/setup.md",
+    "docs/install-by-hand.md",
+)
 GUIDE = "\n".join((ROOT / page).read_text("utf-8") for page in GUIDE_PAGES)
 FIRST_HOSTS = ("mail1", "mail2", "mail3")
 ADDRESSES = {f"mail{n}": f"192.0.2.{n}" for n in range(1, 5)} | {"workstation": "192.0.2.9"}
 CERTIFICATES = "/etc/letsencrypt/live/mail.example.org"
+PYTHON = "/opt/python3.14/bin/python3.14"
 SUBJECT = "Subject: Harbour walk on Saturday"
 ALARM_ADDRESS = "you@example.net"
 WEB_URL = "https://mail.example.org"

@@ -7,19 +7,22 @@ package, but the containers keep the kernel of the machine that runs the test.
 from __future__ import annotations
 
 import dataclasses
-import re
 import subprocess
-from collections import Counter
 from collections.abc import Iterator
-from contextlib import contextmanager
 
 import pytest
-from tests.system.ledger.attempts import Ledger
-from tests.system.ledger.final_state import FinalState, describe_message
-from tests.system.ledger.validation import assert_no_violations, check_ledger
+from tests.system.hosts.deliveries import deliver_continuously
 
 from debian_hosts import DEBIAN_12, DEBIAN_13, Machine, download_wheels, wait_until
-from guide_site import FIRST_HOSTS, SUBJECT, Site, create_site, install_python, read_commands
+from guide_site import (
+    FIRST_HOSTS,
+    PYTHON,
+    SUBJECT,
+    Site,
+    create_site,
+    install_python,
+    read_commands,
+)
 from mailraft.cluster.setup.host_bundle import STANDARD_EXTRAS
 from releases import parse_releases
 from tidy import ROOT
@@ -30,16 +33,6 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(3600)]
 OLD_RELEASE = "1.0.0"
 OLD_CHECKOUT = f"mailraft-{OLD_RELEASE}"
 OLD_PYTHONS = {"mail1": "3.13", "mail2": "3.11", "mail3": "3.11"}
-PYTHON = "/opt/python3.14/bin/python3.14"
-READ_INBOX = """
-import imaplib, sys
-with imaplib.IMAP4_SSL(sys.argv[1]) as imap:
-    imap.login("alice", "secret")
-    imap.select()
-    print(imap.fetch("1:*", "BODY[TEXT]"))
-    imap.store("1:*", "+FLAGS", r"(\\Deleted)")
-    imap.expunge()
-"""
 
 
 @pytest.fixture(scope="module")
@@ -49,43 +42,6 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
     releases |= dict.fromkeys(("mail1", "workstation"), DEBIAN_13)
     with create_site(tmp_path_factory.mktemp("machines"), releases, has_python=False) as created:
         yield created
-
-
-@contextmanager
-def _deliver_continuously(site: Site, reader: str) -> Iterator[None]:
-    """Send mail to all hosts, and finally read each accepted message on the host `reader`."""
-    site.run(
-        "rm -f stop ~/attempts; systemd-run --unit=sender --same-dir "
-        "--property=StandardOutput=truncate:$HOME/attempts "
-        f"{PYTHON} -I tests/support/steady_sender.py {' '.join(FIRST_HOSTS)}"
-    )
-    _wait_for_acceptance(site, reader)
-    yield
-    _wait_for_acceptance(site, reader)
-    site.run("touch stop; while systemctl --quiet is-active sender; do sleep 1; done")
-    flush = "postqueue -f; sleep 1; postqueue -j"
-    wait_until(lambda: not any(site[each].run(flush) for each in FIRST_HOSTS), "empty queues")
-
-    attempts = [line.split() for line in site.run("cat ~/attempts").splitlines()]
-    print(f"\n{dict(Counter((host, code) for _, host, code in attempts))}")
-    ledger = Ledger()
-    for number, _, code in attempts:
-        ledger.begin("alice", number.encode()).record_smtp_reply(int(code))
-    inbox = site["workstation"].run(f"{PYTHON} - {reader}", READ_INBOX)
-    # The INBOX also holds the mail of the guide, so the number stands for the message.
-    numbers = re.findall(r"This is message (\d+)\.", inbox)
-    stored = [describe_message(each.encode()) for each in numbers]
-    acknowledged = sum(code == "250" for _, _, code in attempts)
-    print(f"{acknowledged} messages were acknowledged, and {len(stored)} are stored")
-    assert_no_violations(check_ledger(ledger, FinalState({"alice": stored})))
-
-
-def _wait_for_acceptance(site: Site, host: str) -> None:
-    def count() -> int:
-        return site.run("cat ~/attempts || true").count(f"{host} 250")
-
-    before = count()
-    wait_until(lambda: count() > before, f"{host} to accept mail")
 
 
 def _upgrade_system(site: Site, host: Machine) -> None:
@@ -155,7 +111,7 @@ def test_the_old_release_is_upgraded_and_rolled_back(site: Site) -> None:
     """Bundles from Debian 13 move both releases of Debian to Python 3.14, back, and there again."""
     for name in FIRST_HOSTS:
         install_python(site[name])
-    with _deliver_continuously(site, "mail1"):
+    with deliver_continuously(site, FIRST_HOSTS, "mail1"):
         _install_bundles(site)
         for name in FIRST_HOSTS:
             _check_services(site, site[name])
@@ -174,7 +130,7 @@ def test_the_old_release_is_upgraded_and_rolled_back(site: Site) -> None:
 def test_one_host_is_upgraded_by_the_manual(site: Site) -> None:
     """No message is lost or rejected, and the host's Postfix defers while its gateway is down."""
     host = site["mail3"]
-    with _deliver_continuously(site, host.name):
+    with deliver_continuously(site, FIRST_HOSTS, host.name):
         site.follow("### 1. Stop the host's services")
         assert site.list_processes(host.name) == {}
         wait_until(lambda: "mail3 4" in site.run("cat ~/attempts"), "a deferral")
@@ -189,7 +145,7 @@ def test_a_host_survives_an_upgrade_without_the_manual(site: Site) -> None:
     host = site["mail2"]
     site.run("tar -c --exclude=.venv --exclude=build . | ssh root@mail2 tar -x -C /srv")
     host.run("/srv/deploy/install.sh /opt/by-hand cli")
-    with _deliver_continuously(site, host.name):
+    with deliver_continuously(site, FIRST_HOSTS, host.name):
         _upgrade_system(site, host)
         _check_services(site, host)
     host.run("mailraft doctor; /opt/by-hand/bin/mailraft version")
