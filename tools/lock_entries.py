@@ -29,7 +29,7 @@ _ENTRY = re.compile(
     r"^(?P<name>[\w.-]+)==(?:.*\\\n)*.*\n(?P<via>(?:    # .*\n)*)", re.MULTILINE | re.ASCII
 )
 SITE_PACKAGES = ["markdown", "pymdown-extensions", "zensical", "zensical-ui"]
-# bonsai, the LDAP client, has a wheel only for x86-64, and is otherwise compiled against these headers.
+# bonsai, the LDAP client, has a wheel only for x86-64. Elsewhere, it needs these headers.
 LDAP_HEADERS = ("Python.h", "ldap.h", "sasl/sasl.h")
 LDAP_NOTICE = (
     "notice: bonsai is not installed, so LDAP logins are unavailable; "

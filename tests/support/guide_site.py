@@ -43,10 +43,10 @@ _APT_PROGRESS = re.compile(
 )
 
 
-def read_commands(heading: str) -> str:
+def read_commands(heading: str, guide: str = GUIDE) -> str:
     """Return the code blocks of a section of the guide, including those of its subsections."""
     level = heading.split(maxsplit=1)[0]
-    section = re.split(rf"\n#{{2,{len(level)}}} ", GUIDE.partition(f"\n{heading}\n")[2])[0]
+    section = re.split(rf"\n#{{2,{len(level)}}} ", guide.partition(f"\n{heading}\n")[2])[0]
     assert section, f"the guide has no section {heading}"
     return textwrap.dedent("".join(re.findall(r"^    .*\n", section, re.MULTILINE)))
 

@@ -88,9 +88,9 @@ def _install_bundles(site: Site) -> None:
 def test_hosts_without_python_keep_the_old_release(site: Site) -> None:
     """A new bundle changes nothing on a host that has only Debian's Python, and says what to do."""
     _unpack_old_release(site["workstation"])
-    site["workstation"].run("apt-get install --yes python3-venv")
     old_site = dataclasses.replace(site, checkout=OLD_CHECKOUT)
-    assert SUBJECT in old_site.follow("## Three machines")
+    old_guide = old_site.run("cat docs/mail-server.md")
+    assert SUBJECT in old_site.run(read_commands("## Three machines", old_guide))
 
     refused = site["workstation"].try_run("mailraft/deploy/install.sh .venv node gateway")
     assert (refused.returncode, "install-by-hand.md#python" in refused.stdout) == (2, True)

@@ -127,18 +127,18 @@ def test_a_python_that_the_services_cannot_run_is_refused(site: Site) -> None:
     """The bundle names the obstacle, and leaves the services running."""
     host = site["mail1"]
     before = site.list_processes("mail1")
-    host.run("cp -a /opt/python3.14 /root/python; cp -a /opt/python3.14 /srv/python")
+    host.run("cp -a /opt/python3.14 $HOME/python; cp -a /opt/python3.14 /srv/python")
     host.run("chmod 700 /srv/python")
     for python, obstacle in (
-        ("/root/python/bin/python3.14", "has files below /root"),
+        ("$HOME/python/bin/python3.14", "has files below /root"),
         ("/srv/python/bin/python3.14", "other users cannot read /srv/python\n"),
         ("python3", "is Python 3.13"),
     ):
         refused = host.try_run(f"PYTHON={python} sh mail1.bundle")
         assert (refused.returncode, obstacle in refused.stdout) == (2, True), refused.stdout
-    assert "up to date" in host.run("PATH=/root/python/bin:$PATH sh mail1.bundle")
+    assert "up to date" in host.run("PATH=$HOME/python/bin:$PATH sh mail1.bundle")
     assert site.list_processes("mail1") == before
-    host.run("rm -r /root/python /srv/python")
+    host.run("rm -r $HOME/python /srv/python")
 
 
 def test_the_bundle_follows_a_python_that_is_moved_or_updated(site: Site) -> None:

@@ -66,13 +66,13 @@ def test_the_first_usable_python_is_found(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("interpreter", "obstacle"),
     [
-        ("/root/python3.14", "has files below /root,"),
-        ("/home/ann/python3.14", "has files below /home,"),
-        ("/etc/shadow", "other users cannot read /etc/shadow"),
+        (Path("/root", "python3.14"), "has files below /root,"),
+        (Path("/home", "ann", "python3.14"), "has files below /home,"),
+        (Path("/etc/shadow"), "other users cannot read /etc/shadow"),
     ],
 )
 def test_only_the_services_need_a_public_python(
-    tmp_path: Path, interpreter: str, obstacle: str
+    tmp_path: Path, interpreter: Path, obstacle: str
 ) -> None:
     """A bundle and an installation below /opt refuse what a workstation's environment may use."""
     python = _write_python(tmp_path / "python", f"sys._base_executable = '{interpreter}'")
