@@ -77,7 +77,9 @@ class SimulatedUsers:
 
     def __init__(self, server: MaildirDovecot) -> None:
         self._server, self._random = server, random.Random(20)
-        self._messages: Iterator[bytes] = iter(load_corpus(3 * MESSAGES))
+        # imapclient refuses NUL in a literal (RFC 9051 section 4.3).
+        corpus = load_corpus(3 * MESSAGES)
+        self._messages: Iterator[bytes] = (each.replace(b"\0", b" ") for each in corpus)
         self.stop = threading.Event()
 
     def fill(self) -> None:
