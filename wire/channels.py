@@ -98,10 +98,10 @@ class _RedialingChannel:
         self._address = address
         self._metadata = callees.build_metadata(callee)
 
-    def _make_callable(self, kind: str, path: str, **stub_options: Any) -> Callable[..., Any]:
+    def _make_callable(self, kind: str, /, *arguments: Any, **keywords: Any) -> Callable[..., Any]:
         def start(*request: Any, metadata: Sequence[Any] | None = None, **options: Any) -> Any:
             channel = self._cache.get(self._address)
-            stub = getattr(channel, kind)(path, **stub_options)
+            stub = getattr(channel, kind)(*arguments, **keywords)
             call = stub(*request, metadata=(*(metadata or ()), *self._metadata), **options)
             self._cache.monitor_call(self._address, call)
             return call
