@@ -24,6 +24,8 @@ EXEMPT = {
     "node/peers/link.py: _run_sessions",
     "router/aio/watch.py: _write",
     "wire/server/incoming.py: drain",
+    # This loop ends with the reads that wait for its node, each of which has its own timeout.
+    "router/aio/nodes.py: _probe_node",
     # These loops are steps of a request or of a task, and their callers await them.
     "gateway/outgoing/smtp.py: _drain",
     "gateway/sessions/queries.py: _wait_until_closed",
