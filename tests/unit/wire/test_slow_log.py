@@ -5,10 +5,8 @@ from __future__ import annotations
 import asyncio
 import json
 import logging
-import threading
 import time
 from collections.abc import AsyncIterator, Callable, Iterator
-from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -110,20 +108,20 @@ async def test_slow_apply_is_reported(
 async def test_event_loop_stall_is_reported(
     nodes: ThreeNodes, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """If other work blocks the event loop during the flush, the reason is "stall"."""
-    loop, is_first = asyncio.get_running_loop(), threading.Lock()
+    """If other work blocks the event loop while a write is replicated, the reason is "stall"."""
+    (replica,) = nodes.running[nodes.leader].replicas()
+    propose_all = replica.propose_all
 
-    def hold_loop(flush: Callable[[], int]) -> int:
-        if is_first.acquire(blocking=False):
-            loop.call_soon_threadsafe(time.sleep, SLOW_S)
-        return flush()
+    async def hold_loop(proposals: list[Any], deadline_s: float) -> Any:
+        # Background tasks also write, perhaps before the delivery has arrived, but never a body.
+        if any(each.bodies for each in proposals):
+            monkeypatch.setattr(replica, "propose_all", propose_all)
+            asyncio.get_running_loop().call_soon(time.sleep, SLOW_S)
+        return await propose_all(proposals, deadline_s=deadline_s)
 
-    def slow_down() -> None:
-        # The followers alone can commit the write, so the leader's flush may come too late.
-        for store in map(nodes.store, (1, 2, 3)):
-            monkeypatch.setattr(store, "flush", partial(hold_loop, store.flush))
-
-    result = await collect_reasons(nodes, caplog, slow_down)
+    result = await collect_reasons(
+        nodes, caplog, lambda: monkeypatch.setattr(replica, "propose_all", hold_loop)
+    )
     assert result[:1] == [slow_log.STALL]  # Lines for retries may follow.
 
 
