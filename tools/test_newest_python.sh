@@ -2,7 +2,7 @@
 # Makes the given targets as on a new workstation: with the newest supported Python, as an ordinary
 # user, and without a compiler. NEWEST_PYTHON may name an interpreter that every user can run.
 set -eu
-version=$(PYTHONPATH=tools .venv/bin/python -c 'from check_python import NEWEST; print(*NEWEST, sep=".")')
+version=$(PYTHONPATH=tools .venv/bin/python -c 'from check_python import REQUIRED; print(*REQUIRED, sep=".")')
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
 mkdir "$work/bin" "$work/home"

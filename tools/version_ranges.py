@@ -21,6 +21,8 @@ from pathlib import Path
 
 from packaging.requirements import Requirement
 
+from lock_entries import can_install_bonsai
+
 ROOT = Path(__file__).parents[1]
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))["project"]
 DEVELOPMENT_EXTRAS = ("test", "bench")
@@ -54,8 +56,7 @@ def list_runtime_requirements() -> list[str]:
     extras = PROJECT["optional-dependencies"]
     groups = [each for name, each in extras.items() if name not in DEVELOPMENT_EXTRAS]
     requirements = {each for group in (PROJECT["dependencies"], *groups) for each in group}
-    # bonsai is compiled from source, which needs the headers of OpenLDAP.
-    skipped = ("mailraft",) if Path("/usr/include/ldap.h").exists() else ("mailraft", "bonsai")
+    skipped = ("mailraft",) if can_install_bonsai() else ("mailraft", "bonsai")
     return sorted(each for each in requirements if not each.startswith(skipped))
 
 
