@@ -10,9 +10,9 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from imapclient import IMAPClient
-from tests.compat.dovecot_round_trip.roots import run_in
 
 from debian_hosts import wait_until
+from derived_roots import run_in
 from mailraft.cluster.local.ports import choose
 
 MANUAL = Path(__file__).parents[3] / "docs/dovecot.md"
