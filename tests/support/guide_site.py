@@ -56,6 +56,14 @@ def install_python(machine: Machine) -> None:
     machine.run(f"umask 077\n{read_commands('### Install Python')}")
 
 
+def list_problems(host: Machine, *checks: str) -> list[str]:
+    """Return the warnings and failures of some of the doctor's checks, or of all."""
+    options = "".join(f" --only {each}" for each in checks)
+    findings = json.loads(host.try_run(f"mailraft doctor --json{options}").stdout)["findings"]
+    problems = [each for each in findings if each["status"] in ("warning", "failed")]
+    return ["{subject}: {message}: {advice}".format(**each) for each in problems]
+
+
 @dataclass
 class Site:
     """The machines of the trial, and the checkout in which the administrator works."""
@@ -72,10 +80,11 @@ class Site:
         """Run the commands of a section of the guide, and return their output."""
         return self._run_section(heading, read_commands(heading))
 
-    def install_single_host(self) -> None:
-        """Follow the guide without its second and third host."""
+    def install_single_host(self, options: str = "") -> None:
+        """Follow the guide without its second and third host, and with these options of setup."""
         heading = "## Three machines"
         script = re.sub(r" --host mail[23]=\S+| mail2 mail3", "", read_commands(heading))
+        script = script.replace("mailraft setup ~/mail", f"mailraft setup ~/mail {options}")
         assert SUBJECT in self._run_section(heading, script)
         self.sent = 1
 
@@ -195,14 +204,22 @@ def _run_outside_provider(directory: Path, workstation: Machine) -> Iterator[Pat
 
 @contextmanager
 def create_site(
-    directory: Path, releases: Mapping[str, Release], *, has_python: bool = True
+    directory: Path,
+    releases: Mapping[str, Release],
+    *,
+    roots: Mapping[str, Path] | None = None,
+    has_python: bool = True,
 ) -> Iterator[Site]:
-    """Yield machines that have what the guide requires, and nothing of mailraft."""
+    """Yield machines that have what the guide requires, and nothing of mailraft.
+
+    `roots` names further machines, each with a root file system that the caller has built.
+    """
     if reason := debian_hosts.find_missing_requirement():
         pytest.skip(reason)
     if shutil.which("micromamba") is None:
         pytest.skip("micromamba is not installed")
     bases = {name: debian_hosts.build_root(release) for name, release in releases.items()}
+    bases |= roots or {}
     for base in set(bases.values()):
         debian_hosts.provide_micromamba(base)
     certificate, key = issue_certificate(directory)

@@ -56,11 +56,11 @@ def deliver_continuously(
     assert_no_violations(check_ledger(ledger, FinalState({"alice": stored})))
 
 
-def wait_for_acceptance(site: Site, host: str, deadline_s: float) -> None:
-    """Wait until a host has accepted another message of the sender."""
+def wait_for_acceptance(site: Site, host: str, deadline_s: float, messages: int = 1) -> None:
+    """Wait until a host has accepted so many further messages of the sender."""
 
     def count() -> int:
         return site.run("cat ~/attempts || true").count(f"{host} 250")
 
     before = count()
-    wait_until(lambda: count() > before, f"{host} to accept mail", deadline_s)
+    wait_until(lambda: count() >= before + messages, f"{host} to accept mail", deadline_s)

@@ -5,13 +5,12 @@ The tests are the stages of one trial: `make hosts TRIAL=single_host`.
 
 from __future__ import annotations
 
-import json
 from collections.abc import Iterator
 
 import pytest
 
-from debian_hosts import DEBIAN_13, Machine, wait_until
-from guide_site import ALARM_ADDRESS, CERTIFICATES, Site, create_site, read_commands
+from debian_hosts import DEBIAN_13, wait_until
+from guide_site import ALARM_ADDRESS, CERTIFICATES, Site, create_site, list_problems, read_commands
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(3600)]
 
@@ -57,17 +56,10 @@ def _is_sent_with_tls(site: Site, subject: str) -> bool:
     return site.wait_for_outside_mail(f"Subject: {subject}")["tls"]
 
 
-def _list_problems(host: Machine, *checks: str) -> list[str]:
-    options = "".join(f" --only {each}" for each in checks)
-    findings = json.loads(host.try_run(f"mailraft doctor --json{options}").stdout)["findings"]
-    problems = [each for each in findings if each["status"] in ("warning", "failed")]
-    return ["{subject}: {message}: {advice}".format(**each) for each in problems]
-
-
 def test_outgoing_mail_uses_tls(site: Site) -> None:
     """A new host uses STARTTLS, and the doctor has no complaint about its Postfix."""
     assert _is_sent_with_tls(site, "from a new host")
-    assert _list_problems(site["mail1"], "postfix", "postmaster", "delivery") == []
+    assert list_problems(site["mail1"], "postfix", "postmaster", "delivery") == []
 
 
 def test_a_bundle_repairs_a_host_without_outgoing_tls(site: Site) -> None:
@@ -75,7 +67,7 @@ def test_a_bundle_repairs_a_host_without_outgoing_tls(site: Site) -> None:
     host = site["mail1"]
     host.run("postconf -X smtp_tls_security_level; systemctl restart postfix")
     assert not _is_sent_with_tls(site, "before the repair")
-    [problem] = _list_problems(host, "postfix")
+    [problem] = list_problems(host, "postfix")
     assert "without TLS" in problem
     host.run("sh mail1.bundle")
     assert _is_sent_with_tls(site, "after the repair")
@@ -119,7 +111,7 @@ def test_postfix_follows_a_restart_of_the_gateway(site: Site) -> None:
     assert "queued as" not in _send(site, "refused", "alice@example.org", submission)
     wait_until(lambda: "throttling" in host.run("journalctl --unit postfix"), "the pause of smtpd")
     host.run("systemctl start mailraft-gateway")
-    wait_until(lambda: not _list_problems(host, "processes"), "the gateway")
+    wait_until(lambda: not list_problems(host, "processes"), "the gateway")
     assert "queued as" in _send(site, "submitted", "alice@example.org", submission)
 
 
@@ -157,7 +149,7 @@ def test_the_bundle_follows_a_python_that_is_moved_or_updated(site: Site) -> Non
     assert "up to date" in host.run("sh mail1.bundle")
     host.run("cd /opt/python3.14/lib; cp libssl.so.3 update; mv update libssl.so.3")
     assert host.run("sh mail1.bundle").count("its Python has been replaced") == 4
-    wait_until(lambda: not _list_problems(host, "processes", "delivery"), "a delivery")
+    wait_until(lambda: not list_problems(host, "processes", "delivery"), "a delivery")
 
 
 def test_the_services_wait_for_a_late_volume(site: Site) -> None:
@@ -186,7 +178,7 @@ def test_the_services_wait_for_a_late_volume(site: Site) -> None:
     wait_until(lambda: host.run(retries) == "", "the end of the attempts")
     assert list_states()[2] == "inactive"
     host.run("systemctl start mailraft-web")
-    wait_until(lambda: not _list_problems(host, "processes", "delivery"), "a delivery")
+    wait_until(lambda: not list_problems(host, "processes", "delivery"), "a delivery")
     host.run(f"systemctl stop 'mailraft-*' postfix; umount {paths}; rm /etc/fstab")
     host.run("rm -r /srv/var; systemctl daemon-reload")
 
@@ -216,6 +208,6 @@ def test_a_name_on_loopback_is_refused_and_storage_only_is_explained(site: Site)
     assert (refused.returncode, "/etc/hosts" in refused.stdout) == (2, True), refused.stdout
 
     host.run("cp hosts /etc/hosts; sh mail1.bundle --storage-only")
-    problems = "\n".join(_list_problems(host))
+    problems = "\n".join(list_problems(host))
     assert "--storage-only" in problems
     assert "mailraft-gateway" not in problems
