@@ -15,7 +15,7 @@ from mailraft.internal.v1.command_pb2 import PointerChange
 from mailraft.node.engine import keys
 from mailraft.node.engine.store import NodeStore
 from mailraft.node.mailstore import rules
-from mailraft.node.mailstore.accounts import pointer_expiry
+from mailraft.node.mailstore.accounts import pointer_expiry, tombstones
 from mailraft.node.mailstore.accounts.account_change import account_key_prefix
 from mailraft.node.mailstore.queries import queries
 from mailraft.node.runtime import deletion_markers
@@ -105,6 +105,21 @@ async def test_a_scan_of_the_accounts_reads_no_deleted_one(site):
         await site.pass_days(400)
     await site.client.create_account("ticket3")
     assert (await site.client.get_account("ticket3")).predecessor_deleted_time_ms
+
+
+@pytest.mark.parametrize("page_size", [1, 3, 20])
+async def test_the_pages_of_recent_deletions_name_each_account_once(site, page_size):
+    """A watch that resumes reads these pages, and must neither miss a deletion nor repeat one."""
+    await site.churn(10)
+    names = []
+    for view in site.list_views():
+        start = keys.recent_deletion(0)
+        while start:
+            prefixes, start = tombstones.read_recent(view, start, page_size)
+            names += [keys.parse_account(each).decode() for each in prefixes]
+            assert len(prefixes) <= page_size
+            assert len(names) <= 10
+    assert sorted(names) == [f"ticket{each}" for each in range(10)]
 
 
 async def test_earlier_tombstones_are_read_in_steps_until_they_are_archived(site, monkeypatch):
