@@ -23,7 +23,7 @@ from mailraft.migrate.imports.importer import Importer
 from mailraft.migrate.imports.report import ImportReport
 from mailraft.migrate.imports.state import ImportState
 from mailraft.migrate.sources import imap
-from mailraft.migrate.sources.imap_listing import list_folder
+from mailraft.migrate.sources.imap_listing import SEARCH_BATCH_SIZE, list_folder
 
 __all__ = ["client"]
 
@@ -145,6 +145,31 @@ def test_a_changing_folder_is_listed_again(counts: list[int | None], problem: st
 
     listing = list_folder(lambda: next(statuses), search)
     assert (list(listing.uids), listing.problem) == ([4, 9], problem)
+
+
+def _list_searches(uids: range, limit: int) -> list[tuple[int, int]]:
+    """List a folder whose server returns only the last UIDs of a search, and return the ranges."""
+    ranges = []
+
+    def search(first: int, last: int) -> list[int]:
+        ranges.append((first, last))
+        return [uid for uid in uids if first <= uid <= last][-limit:]
+
+    listing = list_folder(lambda: {b"EXISTS": len(uids), b"UIDNEXT": uids[-1] + 1}, search)
+    assert (list(listing.uids), listing.problem) == (list(uids), "")
+    return ranges
+
+
+def test_a_complete_listing_takes_one_search_for_each_batch() -> None:
+    """No search reaches UIDNEXT, because mail that has arrived since is not in the count."""
+    size = SEARCH_BATCH_SIZE
+    assert _list_searches(range(10, 3 * size, 1000), size) == [(1, 3 * size - 990)]
+    assert _list_searches(range(1, size + 6), size) == [(1, size), (size + 1, size + 5)]
+
+
+def test_a_limited_listing_searches_no_reversed_range() -> None:
+    """A server reads the range 7:6 as 6:7 (RFC 9051, section 9), and would repeat a UID."""
+    assert _list_searches(range(1, 7), 2) == [(1, 6), (1, 6), (1, 4), (1, 2)]
 
 
 async def test_a_placeholder_is_skipped_until_the_message_comes(site: ImportSite) -> None:

@@ -210,6 +210,7 @@ def test_an_address_is_dialed_again_once_in_an_interval(clock):
     """An outdated DNS record does not cause a TLS handshake for every call."""
     limiter = callees.RedialLimiter()
     assert [limiter.try_redial(each) for each in ("a:1", "a:1", "b:1")] == [True, False, True]
+    assert not limiter.try_redial("a:1")
     clock.advance(callees.REDIAL_INTERVAL_S)
     assert limiter.try_redial("a:1")
 
