@@ -132,7 +132,9 @@ def fill(dovecot):
                 imap.setacl(folder, identifier, rights)
             for each in Corpus(default_path()):
                 received = dt.datetime.fromtimestamp(rng.randrange(10**9, 17 * 10**8), dt.UTC)
-                imap.append(folder, each.raw, rng.sample(FLAGS, rng.randrange(4)), received)
+                # imapclient refuses NUL in a literal (RFC 9051 section 4.3).
+                raw = each.raw.replace(b"\0", b" ")
+                imap.append(folder, raw, rng.sample(FLAGS, rng.randrange(4)), received)
             imap.select_folder(folder)
             imap.delete_messages([2])
             imap.expunge()
