@@ -64,6 +64,13 @@ def test_a_response_ends_the_silence():
     assert not node.should_abandon()
 
 
+def test_the_next_reads_avoid_an_abandoned_node():
+    """Each of them would otherwise wait for the same silence."""
+    node = ProbedNode()
+    node.probe.abandon_attempt()
+    assert node.loads.is_suspect("a")
+
+
 def test_a_new_read_is_not_abandoned_for_an_earlier_silence():
     """The node may have returned since the last confirmation."""
     node = ProbedNode()
