@@ -28,6 +28,7 @@ _QUOTA: Final = re.compile(
 # Postfix uses 5.1.8 for an unknown domain of one sender, so that code needs its wording.
 _BLOCKED_ACCOUNT: Final = re.compile(
     r"sending (paused|suspended) for |is not authorized to perform .?ses:"  # Amazon SES
+    r"|storedrv\.submission\.exception: ?outboundspamexception"  # Microsoft 365
     r"|bad outbound sender|^5\.7\.(50[1-3]|705|708|750) "  # Microsoft 365
     r"|mail relay denied|invalid credentials for relay"  # Google
 )

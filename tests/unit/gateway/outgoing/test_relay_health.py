@@ -33,6 +33,7 @@ async def site(tmp_path: Path) -> AsyncIterator[ReleaseSite]:
         (PAUSED, True),
         ("554 Access denied: User `arn:x' is not authorized to perform `ses:SendRawEmail'", True),
         ("550 5.1.8 Access denied, bad outbound sender AS(42004)", True),
+        ("554 5.2.0 STOREDRV.Submission.Exception:OutboundSpamException; Failed", True),
         ("550 5.7.705 Access denied, tenant has exceeded threshold", True),
         ("550 5.7.0 Mail relay denied [192.0.2.1].", True),
         ("550 5.1.8 <a@b>: Sender address rejected: Domain not found", False),
@@ -76,7 +77,9 @@ def test_a_run_of_failures_is_a_problem(clock) -> None:
     health = relay_health.RelayHealth()
     assert observe(health, 550, "5.1.1 User unknown", 20) == ""
     assert observe(health, 554, "No credit", 9) == ""
-    assert "the last 10 messages have failed" in observe(health, 554, "No credit")
+    problem = observe(health, 554, "No credit")
+    assert "the last 10 messages have failed" in problem
+    assert "No credit" in problem
     assert observe(health, 250, "Ok") == ""
     assert observe(health, 554, "No credit", 10)
     health.observe_access_error("deleted", "refused")
