@@ -30,9 +30,12 @@ async def find_substitute(
     Raises the errors of the resolver.
     """
     parsed = MailAddress.parse(address)
-    if parsed.local_part.lower() not in ROLE_NAMES:
+    if not parsed.local_part.lower().startswith(ROLE_NAMES):
         return []
     table = await addresses.read_table()
+    user, _ = table.delimiter.split(parsed.local_part)
+    if user.lower() not in ROLE_NAMES:
+        return []
     if not table.is_hosted(parsed.domain) or table.is_suspended(parsed.domain):
         return []
     if await addresses.is_known(address):

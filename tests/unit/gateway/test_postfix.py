@@ -48,10 +48,10 @@ async def test_role_addresses_reach_the_nearest_postmaster(mail: AsyncClient) ->
     """An unknown role address gets a recipient, and one that exists or is foreign is left alone."""
     resolver = AddressResolver(mail, ["example.org", "second.example"])
     server = SocketmapServer(resolver, fallback_postmaster="ops@example.net")
-    lookups = ("aliases Abuse@second.example", "aliases root@example.org")
+    lookups = ("aliases Abuse@second.example", "aliases root+cron@example.org")
     async with run_listener(server.serve) as port:
         assert await look_up(port, *lookups) == ["OK ops@example.net"] * 2
-        others = ("aliases abuse@example.com", "aliases nobody@example.org", "aliases root")
+        others = ("aliases abuse@example.com", "aliases rooted@example.org", "aliases root")
         assert await look_up(port, *others) == ["NOTFOUND "] * 3
         await mail.set_alias("postmaster@example.org", ["alice"])
         assert await look_up(port, *lookups) == ["OK postmaster@example.org"] * 2
