@@ -9,9 +9,9 @@ A call therefore names its *callee* in CALLEE_KEY. Any other server refuses it w
 sends the trailer REDIAL_KEY, upon which the caller opens a new channel. Earlier releases and plain
 stubs name no callee, and earlier servers ignore the key.
 
-A node is named by its cluster, its number and its advertised address. The address alone suffices,
-because callers continue with their old map if a cluster is created again at the same addresses.
-The cluster and the number suffice too, because either side may not know of a new address yet.
+A node is named by its cluster, its number and its advertised address. The number or the address
+suffices, because either side may not know of a change yet. The cluster must always match: a cluster
+that is created again at the same addresses uses the same indexes and names for other mail.
 """
 
 from __future__ import annotations
@@ -40,9 +40,11 @@ def name_node(cluster_id: str, node: int, address: str) -> str:
     return f"{quote(cluster_id, safe='')}/{node}@{_encode_address(address)}"
 
 
-def has_address(callee: str, address: str) -> bool:
-    """Return whether a callee is a node with the given advertised address."""
-    return callee.endswith(f"@{_encode_address(address)}")
+def has_address(callee: str, cluster_id: str, address: str) -> bool:
+    """Return whether a callee is the node of a cluster that has the given advertised address."""
+    # A map that was written by hand may lack the ID of its cluster.
+    is_in_cluster = callee.startswith((f"{quote(cluster_id, safe='')}/", "/"))
+    return is_in_cluster and callee.endswith(f"@{_encode_address(address)}")
 
 
 def _encode_address(address: str) -> str:

@@ -26,7 +26,7 @@ class ChannelCache:
         self, credentials: AnyCredentials, options: Options = (), *, cluster_id: str = ""
     ) -> None:
         self._credentials, self._options = credentials, options
-        self._cluster_id = cluster_id
+        self.cluster_id = cluster_id
         self._channels: dict[str, grpc.aio.Channel] = {}
         self._file_version = credentials.file_version()
         self._redials = callees.RedialLimiter()
@@ -39,7 +39,7 @@ class ChannelCache:
         calls uses the current channel. Raises InsecureAddressError as `get` does.
         """
         self.get(address)
-        callee = callees.name_node(self._cluster_id, node, address) if node else ""
+        callee = callees.name_node(self.cluster_id, node, address) if node else ""
         return cast("grpc.aio.Channel", _RedialingChannel(self, address, callee))
 
     def get(self, address: str) -> grpc.aio.Channel:

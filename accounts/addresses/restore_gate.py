@@ -116,7 +116,7 @@ class RestoreGate:
     """Tells the parts of one gateway whether they may act on what the store contains.
 
     All methods raise MailraftError if they cannot tell. `generation` grows when a restore has
-    ended, so that the owners of other caches can discard what they have learned before.
+    ended or the cluster was created again, so that the owners of other caches can discard them.
     """
 
     def __init__(
@@ -128,6 +128,7 @@ class RestoreGate:
         self._map = _SharedRead(lambda: client.cluster_map(policy_only=True), now)
         self._any_name = _SharedRead(self._find_name, now)
         self._is_restoring = False
+        self._cluster_id = ""
         # A name was seen, and then a map that is too new to precede the restore of that name.
         self._is_in_use = False
         self._is_search_denied = False
@@ -135,6 +136,7 @@ class RestoreGate:
     async def check(self) -> None:
         """Raise RestoreInProgressError during a restore. Call it before reading the store."""
         cluster_map = await self._map.get_recent(MAP_MAX_AGE_S)
+        self._observe_cluster(cluster_map.cluster_id)
         # The shard with the domains does not respond until a restore has installed it.
         if cluster_map.HasField("restore") or (await self._domains.read()).is_restoring:
             if not self._is_restoring:
@@ -168,6 +170,9 @@ class RestoreGate:
         `was_deleted` means that the read has met a deleted account, so the cluster is not new.
         """
         if not seen_name and self._is_in_use:
+            # The read may have been the first one in a cluster that was created again.
+            self._observe_cluster((await self._map.refresh()).cluster_id)
+        if not seen_name and self._is_in_use:
             # A new cluster is empty again after `mailraft doctor` has deleted its test account.
             self._is_in_use = bool(await self._any_name.get_recent(NAME_MAX_AGE_S))
         if not seen_name and not self._is_in_use:
@@ -181,6 +186,14 @@ class RestoreGate:
         """Cancel the reads that are in progress."""
         self._map.close()
         self._any_name.close()
+
+    def _observe_cluster(self, cluster_id: str) -> None:
+        """Forget what was learned of a cluster that another one has replaced."""
+        if self._cluster_id and cluster_id != self._cluster_id:
+            self._is_in_use = False
+            self.generation += 1
+            self._domains.discard()
+        self._cluster_id = cluster_id
 
     async def _wait_for_map(self, name: str) -> bool:
         """Wait for a map that is as new as that of the node that serves a name.

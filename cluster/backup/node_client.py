@@ -17,6 +17,7 @@ import grpc
 from mailraft.cluster.backup.format.chunks import Row, decode_rows
 from mailraft.cluster.backup.format.envelope import DamagedBackupError
 from mailraft.cluster.backup.shard_map import find_shard, list_members
+from mailraft.cluster.errors import ClusterError
 from mailraft.internal.v1 import (
     audit_service_pb2,
     audit_service_pb2_grpc,
@@ -56,6 +57,12 @@ RETRY_S_MAX, RETRY_DELAY_S = 30.0, 0.5
 
 if TYPE_CHECKING:  # This class exists only in the type stubs.
     Stub = backup_service_pb2_grpc.BackupServiceAsyncStub
+
+
+class ClusterReplacedError(ClusterError):
+    """Another cluster now responds at the addresses. Its log does not continue the known one."""
+
+    reason = "CLUSTER_REPLACED"
 
 
 @dataclass(slots=True)
@@ -171,11 +178,20 @@ class BackupNodeClient:
         await self._channels.close()
 
     async def refresh_map(self) -> None:
-        """Fetch the cluster map again, keeping the current one if that fails."""
+        """Fetch the cluster map again, keeping the current one if that fails.
+
+        Raises ClusterReplacedError for the map of another cluster.
+        """
         if self._fetch_map is None:
             return
         with suppress(errors.MailraftError):
             fetched = await self._fetch_map()
+            if fetched.cluster_id != self.map.cluster_id:
+                raise ClusterReplacedError(
+                    f"cluster {self.map.cluster_id} has been replaced by cluster "
+                    f"{fetched.cluster_id}",
+                    "start the command again to work with the new cluster",
+                )
             if len(fetched.shards) < len(self.map.shards) or fetched.epoch < self.map.epoch:
                 return  # The server has not learned of a split or a restore yet.
             self.map = fetched

@@ -151,8 +151,8 @@ class LogArchiver:
     async def run(self) -> None:
         """Archive the log until cancelled.
 
-        Node errors are reported and retried. Raises StoreSharedError or StoreUnavailableError, or
-        the error of the first backup.
+        Node errors are reported and retried. Raises StoreSharedError, StoreUnavailableError,
+        ClusterReplacedError, or the error of the first backup.
         """
         await self._open()
         tasks = [self._serve, self._report_forever]
@@ -402,7 +402,8 @@ class LogArchiver:
                 remaining_bytes -= sum(each.ByteSize() for each in read.entries)
             return group, read
 
-        if self._failed:
+        had_failed = bool(self._failed)
+        if had_failed:
             await self.nodes.refresh_map()
         self._add_children()
         reads, polled = dict[int, LogRead](), set[int]()
@@ -410,7 +411,8 @@ class LogArchiver:
             polled.update(groups)
             results = await run_concurrently((partial(poll, each) for each in groups), CONCURRENT)
             reads |= {group: read for group, read in results if read is not None}
-            if self._find_unknown_splits(reads):
+            # After an outage, only the map reveals a replaced cluster behind a router or old nodes.
+            if (had_failed and reads) or self._find_unknown_splits(reads):
                 await self.nodes.refresh_map()
                 self._add_children()
         # The archive would otherwise seem complete without the child's mail. The parent keeps its

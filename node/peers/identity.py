@@ -115,8 +115,8 @@ class OwnName:
         self._prefix = callees.name_node(view.cluster_id, view.node, "")
 
     def matches(self, callee: str) -> bool:
-        """Return whether a call names this node, by its cluster and number or by its address."""
+        """Return whether a call names this node, by its cluster and its number or address."""
         if callee.startswith(self._prefix):
             return True
         addresses = (each.address for each in self._view.peers() if each.node == self._view.node)
-        return any(callees.has_address(callee, each) for each in addresses)
+        return any(callees.has_address(callee, self._view.cluster_id, each) for each in addresses)

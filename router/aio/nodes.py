@@ -138,7 +138,8 @@ class AsyncClusterView:
 
         Raises WrongClusterError for a map of another cluster, and ValueError for an invalid map.
         """
-        addresses = self.balancer.install(cluster_map)
+        is_successor = self._policy.is_successor(cluster_map)
+        addresses = self.balancer.install(cluster_map, is_successor=is_successor)
         if addresses is not None:
             await self.pool.retain(addresses)
 

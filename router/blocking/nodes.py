@@ -422,8 +422,9 @@ class BlockingClusterView:
 
     def _install(self, cluster_map: cluster_pb2.ClusterMap) -> None:
         """Install a newer cluster map and any leader hints. Ignore an invalid or foreign map."""
+        is_successor = self._map_refresh is not None and self._map_refresh.is_successor(cluster_map)
         with self._map_lock, suppress(WrongClusterError, ValueError):
-            self.balancer.install(cluster_map)
+            self.balancer.install(cluster_map, is_successor=is_successor)
 
     def _fetch_first_map(self) -> cluster_pb2.ClusterMap:
         try:

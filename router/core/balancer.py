@@ -72,13 +72,22 @@ class Balancer:
         self._is_zone_unknown = False
         self._check_zone()
 
-    def install(self, cluster_map: cluster_pb2.ClusterMap) -> set[str] | None:
+    def install(
+        self, cluster_map: cluster_pb2.ClusterMap, *, is_successor: bool = False
+    ) -> set[str] | None:
         """Install a cluster map if it is newer, and its leader hints in any case.
 
         Return the node addresses of the map if it was newer, and None otherwise. Raises
-        WrongClusterError for a map of another cluster, and ValueError for an invalid map.
+        WrongClusterError for a map of another cluster, unless that is the successor of the known
+        one, and ValueError for an invalid map.
         """
-        if not self.table.install(cluster_map):
+        if is_successor:
+            clusters = {"previous": self.table.topology.cluster_id, "new": cluster_map.cluster_id}
+            self.table.replace_cluster(cluster_map)
+            log.warning(
+                "the cluster was created again, and calls go to the new one", extra=clusters
+            )
+        elif not self.table.install(cluster_map):
             return None
         addresses = {endpoint.address for endpoint in self.table.topology.cluster_endpoints}
         self.loads.retain(addresses)

@@ -18,6 +18,7 @@ from google.protobuf.message import Message
 
 from mailraft.router.core.balancer import Balancer
 from mailraft.router.core.methods import METHODS, ApiMethod
+from mailraft.router.core.table import ClusterTopology
 from mailraft.v1 import cluster_pb2
 from mailraft.wire import errors
 
@@ -89,6 +90,50 @@ class MapQuery(ServerQuery[cluster_pb2.ClusterMap]):
         return is_newer
 
 
+class RefreshQuery(MapQuery):
+    """A query for a newer map of a known cluster, which also recognizes that cluster's successor.
+
+    A successor has been created at an address of the known cluster. It is accepted only if no
+    server still answers for the known cluster, and only from one of `seeds`, from which a restart
+    would take it too. A reused host or an outdated DNS record therefore diverts no mail.
+    """
+
+    def __init__(
+        self,
+        known: ClusterTopology,
+        addresses: Sequence[str],
+        fallback: Sequence[str],
+        seeds: Sequence[str],
+    ) -> None:
+        super().__init__(addresses, known.epoch, fallback)
+        self.has_met_other_cluster = False
+        self._cluster_id = known.cluster_id
+        self._nodes = {each.address for each in known.cluster_endpoints}
+        self._seeds = set(seeds) or self._nodes
+        self._candidate: cluster_pb2.ClusterMap | None = None
+
+    @property
+    def successor(self) -> cluster_pb2.ClusterMap | None:
+        """The map of the cluster that has replaced the known one, once all servers were asked."""
+        return self._candidate if self._result is None and not self._unanswered else None
+
+    def record(self, outcome: Message | errors.MailraftError) -> bool:
+        if not isinstance(outcome, cluster_pb2.GetClusterMapResponse):
+            return super().record(outcome)
+        received = outcome.map
+        if not self._cluster_id or received.cluster_id in ("", self._cluster_id):
+            return super().record(outcome)
+        self.has_met_other_cluster = True
+        address = self.addresses[-self._unanswered]
+        if address in self._seeds and any(each.address in self._nodes for each in received.nodes):
+            self._candidate = received
+        return super().record(errors.UnavailableError(f"{address} belongs to another cluster"))
+
+    def result(self) -> cluster_pb2.ClusterMap:
+        successor = self.successor
+        return super().result() if successor is None else successor
+
+
 class CapabilitiesQuery(ServerQuery[cluster_pb2.GetCapabilitiesResponse]):
     """A query for the capabilities of the first reachable server.
 
@@ -122,7 +167,7 @@ class MapRefresh:
     def __init__(self, balancer: Balancer, seeds: Sequence[str] = ()) -> None:
         self._balancer, self._seeds = balancer, seeds
         self._started_s = -math.inf
-        self._last_query: MapQuery | None = None
+        self._last_query: RefreshQuery | None = None
         self._seeds_first = False
 
     def try_start(self) -> bool:
@@ -141,5 +186,13 @@ class MapRefresh:
         timed_out = self._last_query is not None and not self._last_query.is_finished
         self._seeds_first = timed_out and not self._seeds_first
         first, second = (self._seeds, addresses) if self._seeds_first else (addresses, self._seeds)
-        self._last_query = MapQuery(first, table.epoch, second)
-        return self._last_query
+        query = RefreshQuery(table.topology, first, second, self._seeds)
+        if self._last_query is not None and self._last_query.has_met_other_cluster:
+            # A cluster that happens to have the known epoch would send only its leaders.
+            query.request = cluster_pb2.GetClusterMapRequest()
+        self._last_query = query
+        return query
+
+    def is_successor(self, cluster_map: cluster_pb2.ClusterMap) -> bool:
+        """Return whether the last query has found this map to replace that of the known cluster."""
+        return self._last_query is not None and self._last_query.successor is cluster_map

@@ -178,6 +178,14 @@ class RoutingTable:
         self._install_hints(cluster_map)
         return newer
 
+    def replace_cluster(self, cluster_map: cluster_pb2.ClusterMap) -> None:
+        """Install the map of another cluster, in which the known epoch and terms mean nothing."""
+        self.topology = ClusterTopology(cluster_map)
+        self._leaders = {}
+        self.on_map(cluster_map)
+        self._bump_version()
+        self._install_hints(cluster_map)
+
     def get_callee(self, address: str) -> str:
         """Return the callee that calls to an address name, or "" if no node has that address."""
         return self.topology.callees.get(address, "")

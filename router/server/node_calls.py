@@ -53,8 +53,7 @@ class NodeRelay:
     def __init__(self, nodes: AsyncClusterView, credentials: AnyCredentials) -> None:
         self._nodes = nodes
         options = (("grpc.max_receive_message_length", RESPONSE_MAX_BYTES),)
-        cluster_id = nodes.table.topology.cluster_id
-        self._channels = ChannelCache(credentials, options, cluster_id=cluster_id)
+        self._channels = ChannelCache(credentials, options)
 
     async def close(self) -> None:
         await self._channels.close()
@@ -115,6 +114,8 @@ class NodeRelay:
         if node not in addresses:
             raise errors.UnavailableError(f"node {node} has left the cluster")
         await self._channels.retain(addresses.values())
+        # The router may have moved on to a cluster that was created again.
+        self._channels.cluster_id = self._nodes.table.topology.cluster_id
         return self._channels.connect(addresses[node], node)
 
 

@@ -153,7 +153,8 @@ async def test_mail_reaches_the_node_that_was_meant(
 @pytest.mark.parametrize(
     ("cluster_id", "node", "has_address", "code"),
     [
-        ("earlier", 7, True, grpc.StatusCode.OK),
+        (None, 7, True, grpc.StatusCode.OK),
+        ("earlier", 1, True, grpc.StatusCode.UNAVAILABLE),
         (None, 1, False, grpc.StatusCode.OK),
         (None, 2, False, grpc.StatusCode.UNAVAILABLE),
         (None, 11, False, grpc.StatusCode.UNAVAILABLE),
@@ -161,7 +162,7 @@ async def test_mail_reaches_the_node_that_was_meant(
     ],
 )
 async def test_a_node_has_two_names(site, outdated_dns, cluster_id, node, has_address, code):
-    """Its address suffices after the cluster was created again, and its number after a move."""
+    """Its address or its number suffices, but only in its own cluster."""
     address = site.addresses["node"] if has_address else "localhost:1"
     outdated_dns[address] = site.addresses["node"]
     channels = ChannelCache(Insecure(), cluster_id=cluster_id or site.map.cluster_id)
@@ -204,6 +205,13 @@ async def test_only_a_gateway_serves_calls_for_a_gateway(site):
         for address in site.addresses.values():
             with pytest.raises(ConnectFailedError, match="taken over"):
                 await pool.get_connection(address).unary(GET_MAP, request, 30, ())
+
+
+@pytest.mark.parametrize("trailers", [None, (), (("other", "1"),)])
+def test_only_its_trailer_marks_a_refusal(trailers):
+    """A call that ended without that trailer may have taken effect."""
+    assert not callees.asks_to_redial(trailers)
+    assert callees.asks_to_redial((*(trailers or ()), *callees.REDIAL_TRAILERS))
 
 
 def test_an_address_is_dialed_again_once_in_an_interval(clock):

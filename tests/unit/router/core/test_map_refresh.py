@@ -1,5 +1,6 @@
 """Both drivers fetch the cluster map and probe silent leaders by the same rules."""
 
+from contextlib import suppress
 from itertools import accumulate
 
 import pytest
@@ -104,3 +105,44 @@ def test_a_leader_probe_runs_one_round_at_a_time_and_backs_off() -> None:
         assert any(elected_s <= each <= elected_s + PROBE_PAUSE_FIRST_S for each in rounds_s)
     balancer.table.record_hint(1, term=99, node_id=followers[0].node_id)
     assert probe.is_replaced
+
+
+def make_named_response(cluster_id: str, *addresses: str) -> cluster_pb2.GetClusterMapResponse:
+    """Return the map of a cluster, optionally with other addresses than a, b and c."""
+    response = cluster_pb2.GetClusterMapResponse(map=make_cluster_map())
+    response.map.cluster_id = cluster_id
+    for node, address in zip(response.map.nodes, addresses, strict=False):
+        node.address = address
+    return response
+
+
+OLD = make_named_response("old")
+NEW = make_named_response("new")
+ELSEWHERE = make_named_response("new", "x", "y", "z")
+
+
+@pytest.mark.parametrize(
+    ("seeds", "responses", "is_replaced"),
+    [
+        (["a"], {"a": NEW, "b": NEW, "c": NEW}, True),
+        (["router"], {"router": NEW}, True),
+        ([], {"b": NEW}, True),
+        (["a"], {"a": NEW, "b": NEW, "c": OLD}, False),  # The known cluster still exists.
+        (["a"], {"b": NEW}, False),  # A restart would not find that cluster.
+        (["a"], {"a": ELSEWHERE}, False),  # The DNS leads to the wrong process.
+    ],
+)
+def test_only_a_successor_replaces_the_known_cluster(seeds, responses, is_replaced) -> None:
+    """The successor has the same epoch, and a server that is not listed does not respond."""
+    clock = Clock()
+    balancer = Balancer(OLD.map, NodeLoads(clock), now=clock)
+    refresh = MapRefresh(balancer, seeds)
+    query = refresh.make_query()
+    for address in query.addresses:
+        assert not refresh.is_successor(NEW.map)
+        assert not query.record(responses.get(address, errors.UnavailableError()))
+    with suppress(errors.UnavailableError):
+        received = query.result()
+        balancer.install(received, is_successor=refresh.is_successor(received))
+    assert balancer.table.topology.cluster_id == ("new" if is_replaced else "old")
+    assert refresh.make_query().request.known_epoch == 0

@@ -32,6 +32,7 @@ async def test_a_node_of_another_cluster_is_logged_once(caplog):
     async with fake_cluster(1, 1) as cluster, open_dispatcher(cluster) as dispatcher:
         response = cluster_pb2.GetClusterMapResponse(map=cluster.map())
         response.map.cluster_id = "other"
+        response.map.nodes[0].address = "elsewhere:7400"  # The router would follow a successor.
         cluster.nodes[1].hooks["GetClusterMap"] = mock.AsyncMock(return_value=response)
         contact = NodeContact(dispatcher.nodes)
         await contact.probe()
