@@ -18,6 +18,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from mailraft.cluster.errors import NotReadyError
+from mailraft.cluster.local.fork_server import ForkedProcess, ForkServer
 from mailraft.common import file_status, private_files
 from mailraft.wire.feature_levels import OPEN_LEVEL_VARIABLE
 
@@ -31,21 +32,28 @@ ORPHAN_GRACE_S = 10.0
 ENV_PREFIX = "MAILRAFT_"
 
 
-def _is_inherited(variable: str) -> bool:
+def is_inherited(variable: str) -> bool:
+    """Return whether a child receives an environment variable of its parent."""
     return variable == OPEN_LEVEL_VARIABLE or not variable.startswith(ENV_PREFIX)
 
 
 class ChildProcess:
-    """A long-running `mailraft` subprocess whose output goes to a log file."""
+    """A long-running `mailraft` subprocess whose output goes to a log file.
+
+    If `fork_server` is set, that starts the process in place of a new interpreter.
+    """
+
+    fork_server: ForkServer | None = None
 
     def __init__(self, name: str, arguments: Sequence[str], log_path: Path) -> None:
         self.name, self.log_path = name, log_path
+        self._arguments = (*arguments, "--with-parent")
         # -P: a module in the user's working directory must not shadow one of ours.
         command = (sys.executable, "-P", "-m", "mailraft.cluster.cli")
-        self._command = (*command, *arguments, "--with-parent")
+        self._command = (*command, *self._arguments)
         # Settings that are passed as MAILRAFT_* variables instead of in the configuration file.
         self.settings: dict[str, str] = {}
-        self._process: subprocess.Popen[bytes] | None = None
+        self._process: subprocess.Popen[bytes] | ForkedProcess | None = None
 
     @property
     def pid(self) -> int:
@@ -67,15 +75,18 @@ class ChildProcess:
         self._release()
         if file_status.exists(self.log_path) and self.log_path.stat().st_size > LOG_MAX_BYTES:
             self.log_path.replace(self.log_path.with_name(self.log_path.name + ".1"))
-        environment = {name: value for name, value in os.environ.items() if _is_inherited(name)}
-        environment |= {ENV_PREFIX + name.upper(): value for name, value in self.settings.items()}
+        environment = {name: value for name, value in os.environ.items() if is_inherited(name)}
+        variables = {ENV_PREFIX + name.upper(): value for name, value in self.settings.items()}
         with open(self.log_path, "ab", opener=private_files.opener) as log:
+            if self.fork_server is not None:
+                self._process = self.fork_server.start(self._arguments, variables, log)
+                return
             self._process = subprocess.Popen(
                 self._command,
                 stdin=subprocess.PIPE,
                 stdout=log,
                 stderr=subprocess.STDOUT,
-                env=environment,
+                env=environment | variables,
                 # Ctrl-C then reaches only the parent, which stops its children in order.
                 start_new_session=True,
             )
@@ -96,6 +107,16 @@ class ChildProcess:
         """Send SIGTERM to the process if it is running."""
         if self._process is not None and self.running:
             self._process.terminate()
+
+    def freeze(self) -> None:
+        """Suspend the process with SIGSTOP. Its connections stay open, but it answers nothing."""
+        if self._process is not None:
+            self._process.send_signal(signal.SIGSTOP)
+
+    def resume(self) -> None:
+        """Continue the process if it is frozen."""
+        if self._process is not None:
+            self._process.send_signal(signal.SIGCONT)
 
     async def wait_stopped(self, deadline_s: float) -> bool:
         """Wait for the process to exit.

@@ -21,7 +21,7 @@ import copy
 import fcntl
 import os
 import time
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
@@ -41,6 +41,7 @@ from mailraft.cluster.errors import (
 )
 from mailraft.cluster.local import cold_storage, ports, runfile, web
 from mailraft.cluster.local.child import ChildProcess
+from mailraft.cluster.local.fork_server import ForkServer
 from mailraft.cluster.ops.certs import authority, web_key
 from mailraft.cluster.ops.metrics import fetch_page
 from mailraft.cluster.ops.nodes import ROUTER, NodePool, find_leaders
@@ -152,12 +153,20 @@ class LocalCluster:
         async with LocalCluster(Path(".mailraft")) as cluster:
             await cluster.wait_ready()
 
-    All processes stop when the block is left, or when this process exits for any reason.
+    All processes stop when the block is left, or when this process exits for any reason. With
+    `fork_server`, they are forked instead of executed.
     """
 
-    def __init__(self, folder: Path, options: LocalOptions = LocalOptions()) -> None:
+    def __init__(
+        self,
+        folder: Path,
+        options: LocalOptions = LocalOptions(),
+        *,
+        fork_server: ForkServer | None = None,
+    ) -> None:
         self.folder = folder.absolute()
         self.options = options
+        self._fork_server = fork_server
         self.map = cluster_pb2.ClusterMap()
         self.feature_level = 0  # The nodes report it while `wait_ready` runs.
         self.router_address = ""
@@ -396,6 +405,14 @@ class LocalCluster:
             child.kill_soon()
         for child in self._nodes.values():
             child.kill()
+
+    def freeze(self, node: int) -> None:
+        """Suspend a node with SIGSTOP, simulating a host that hangs."""
+        self._nodes[node].freeze()
+
+    def resume(self, node: int) -> None:
+        """Continue a frozen node."""
+        self._nodes[node].resume()
 
     def start(self, node: int) -> None:
         """Restart a node with its existing data and address."""
@@ -718,13 +735,18 @@ class LocalCluster:
             return {**values, "insecure": True}
         return {**values, "certs_folder": Path("../certs")}
 
+    def _make_child(self, name: str, arguments: Sequence[str]) -> ChildProcess:
+        child = ChildProcess(name, arguments, self.logs_folder / f"{name}.log")
+        child.fork_server = self._fork_server
+        return child
+
     def _make_node(self, node: int) -> ChildProcess:
         directory = self._get_node_directory(node)
         values = self._build_process_settings(f"n{node}", self.address_of(node))
         values |= {"data_dir": Path("data"), "disk_reserve_bytes": DISK_RESERVE_BYTES}
         settings.dump(directory / "node.toml", {"node": node, **values, **self.cold_settings})
         arguments = ("node", "--config", str(directory / "node.toml"))
-        child = ChildProcess(f"n{node}", arguments, self.logs_folder / f"n{node}.log")
+        child = self._make_child(f"n{node}", arguments)
         # Release 0.4.0 rejects an unknown setting in the file, but ignores it in the environment.
         child.settings["peer_address"] = self.peer_address(node)
         return child
@@ -747,7 +769,7 @@ class LocalCluster:
             values["map_file"] = Path("map.json")
         settings.dump(directory / "router.toml", {**values, "drain_s": 0.0})
         arguments = ("router", "--config", str(directory / "router.toml"))
-        return ChildProcess(name, arguments, self.logs_folder / f"{name}.log")
+        return self._make_child(name, arguments)
 
     def _make_gateway(self, name: str = "gateway") -> ChildProcess:
         directory = self.folder / name
@@ -794,7 +816,7 @@ class LocalCluster:
             values |= {"certs_folder": certs, **names}
         settings.dump(directory / "gateway.toml", values)
         arguments = ("gateway", "--config", str(directory / "gateway.toml"))
-        child = ChildProcess(name, arguments, self.logs_folder / f"{name}.log")
+        child = self._make_child(name, arguments)
         # Release 0.6.0 rejects an unknown setting in the file, but ignores it in the environment.
         child.settings["grpc_address"] = self._get_extra_address(name, "grpc_address")
         return child
@@ -823,7 +845,7 @@ class LocalCluster:
         }
         settings.dump(directory / "web.toml", values)
         arguments = ("web", "--config", str(directory / "web.toml"))
-        return ChildProcess("web", arguments, self.logs_folder / "web.log")
+        return self._make_child("web", arguments)
 
     def _write_run_file(self) -> None:
         assert self._router is not None

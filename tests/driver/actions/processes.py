@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import os
-import signal
 from collections.abc import Sequence
 from contextlib import suppress
 
@@ -34,11 +32,11 @@ async def terminate(context: FaultContext, victims: Sequence[ChildProcess]) -> N
 async def freeze(context: FaultContext, victims: Sequence[ChildProcess]) -> None:
     """Suspend a process for the duration of an outage."""
     [child] = victims
-    os.kill(child.pid, signal.SIGSTOP)
+    child.freeze()
     try:
         await context.wait_for_outage()
     finally:
-        os.kill(child.pid, signal.SIGCONT)
+        child.resume()
 
 
 async def kill_during_smtp(context: FaultContext, victims: Sequence[ChildProcess]) -> None:
