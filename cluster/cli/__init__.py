@@ -26,6 +26,7 @@ START, MAIL, OPERATE, OTHERS = "Start processes", "Manage mail", "Operate a clus
 # section.
 COMMANDS = {
     "up": ("mailraft.cluster.cli.start.up", "up", START),
+    "test-kit": ("mailraft.cluster.cli.start.kit", "run_test_kit", START),
     "setup": ("mailraft.cluster.cli.start.setup", "setup", START),
     "node": ("mailraft.cluster.cli.operate.node", "app", START),
     "router": ("mailraft.cluster.cli.start.processes", "router", START),
@@ -79,6 +80,7 @@ COMMANDS = {
 EXTRAS = {
     "": "local",
     "up": "local",
+    "test-kit": "test-kit",
     "node": "cli,node",
     "router": "cli,router",
     "gateway": "gateway",

@@ -44,6 +44,7 @@ SUMMARIES = {
     "share": "Shared mailboxes: create, grant, revoke, list.",
     "sieve": "Manage and test the Sieve scripts of an account.",
     "slow-log": "Show calls that took longer than `slow_call_ms`, and why.",
+    "test-kit": "Run a temporary cluster for the tests of a service.",
     "token": "Tokens of the provisioning API: create, list, revoke.",
     "top": "Show a live view of nodes, shards, load, callers, jobs and alarms.",
     "unsafe": "Operations that can lose mail: recover, drop-copies, drop-packs.",

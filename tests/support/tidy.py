@@ -43,6 +43,7 @@ ENTRY_POINTS = {
     "mailraft.cluster.cli.__main__": "the module that a local cluster runs in its processes",
     "mailraft.accounts.administration.released": "functions that 0.6.0 offered to applications",
     "mailraft.client.metrics": "optional client metrics for applications",
+    "mailraft.client.testing.fixtures": "the pytest plugin for the tests of applications",
     "mailraft.cluster.kubernetes.__main__": "the module that the Jobs of the Helm chart run",
     "mailraft.cluster.setup.installer.command": "the main module of a bundle",
     "mailraft.cluster.setup.quorum": "the check that the installer runs before a node restarts",

@@ -122,6 +122,8 @@ class NameChecker:
             if (command := command.commands.get(path[-1])) is None:
                 yield "command", " ".join(path)
                 return
+        if "--" in words:  # The remaining words belong to another program.
+            words = words[: words.index("--")]
         for option in _OPTION.findall(" ".join(words)):
             if option not in _list_options(command):
                 yield "option", " ".join([*path, option])

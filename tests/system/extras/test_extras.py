@@ -45,6 +45,8 @@ receipt = mail.deliver(b"Subject: Lunch\\r\\n\\r\\nAt noon?\\r\\n", to=[sys.argv
 print(mail.fetch_body(sys.argv[1], receipt.recipients[0].message_id).decode())
 mail.close()
 """
+# Only pytest imports the plugin of the test kit.
+CLIENT_MODULES = ("client", "!client.testing.fixtures")
 # The manual says that these groups of commands need the extra `node`.
 COMMANDS_OF_NODES = {"unsafe"}
 # Each of these modules of the gateway needs a further extra.
@@ -132,7 +134,7 @@ async def test_every_extra_is_installed():
 async def test_base_package(install):
     """Without extras, the client stores and reads mail, and the .proto files can be written."""
     environment = install("")
-    await environment.import_modules("v1", "client", "!client.metrics", "wire.tracing")
+    await environment.import_modules("v1", *CLIENT_MODULES, "!client.metrics", "wire.tracing")
     assert "At noon?" in await environment.run("python", "-c", CLIENT_PROGRAM, "jo@bücher.example")
     await environment.run_command("protos api")
     assert (environment.directory / "api/mailraft/v1/account.proto").is_file()
@@ -144,7 +146,7 @@ async def test_newest_python(install, cluster):
     if not (python := shutil.which(NEWEST_PYTHON)):
         pytest.skip(f"{NEWEST_PYTHON} is not installed")
     environment = install("web,jmap,sso,s3", python=python)
-    await environment.import_modules("client", "router", "accounts", "migrate", "web")
+    await environment.import_modules(*CLIENT_MODULES, "router", "accounts", "migrate", "web")
     assert "At noon?" in await environment.run("python", "-c", CLIENT_PROGRAM, "new@example.org")
     await environment.run_command("cluster status")
     await log_in_at_gateway(environment, cluster)
@@ -153,7 +155,7 @@ async def test_newest_python(install, cluster):
 async def test_cli(install):
     """A workstation lists the commands, and administers a cluster."""
     environment = install("cli")
-    await environment.import_modules("client", "accounts", "migrate", "cluster.doctor")
+    await environment.import_modules(*CLIENT_MODULES, "accounts", "migrate", "cluster.doctor")
     assert "Manage mail" in await environment.run_command("--help")
     modules = {module for name, (module, _, _) in COMMANDS.items() if name not in COMMANDS_OF_NODES}
     await environment.run("python", "-c", f"import {', '.join(modules)}")
@@ -212,6 +214,15 @@ async def test_local(install):
     await environment.import_modules("objects", "web.server", *OPTIONAL_GATEWAY_MODULES["jmap"])
     await environment.run("python", "-c", "import pysyncobj, rocksdict")
     await environment.run_command("load-test --dry-run")
+
+
+async def test_test_kit(install):
+    """The extra of the test kit runs a program against a cluster of its own."""
+    environment = install("test-kit")
+    await environment.import_modules("cluster.kit")
+    python = str(environment.directory / "venv/bin/python")
+    arguments = ("test-kit", "--nodes=1", "--", python, "-c", CLIENT_PROGRAM, "tested")
+    assert "At noon?" in await environment.run("mailraft", *arguments)
 
 
 async def test_setup(install):

@@ -34,7 +34,9 @@ EXTRAS_BY_PREFIX = {
     "mailraft": [],
     "mailraft.accounts": ["cli"],
     "mailraft.client.metrics": ["router"],
+    "mailraft.client.testing.fixtures": ["test"],  # Only pytest imports it.
     "mailraft.cluster": ["cli"],
+    "mailraft.cluster.kit": ["test-kit"],
     "mailraft.cluster.loadtest.runner": ["load-test"],
     "mailraft.cluster.process.compose": ["cli", "router"],
     "mailraft.cluster.process.traces": ["cli", "tracing"],

@@ -111,7 +111,7 @@ def test_each_command_has_json_output() -> None:
 def test_each_modifying_command_has_a_dry_run() -> None:
     """Every command has --dry-run unless it is read-only or runs processes."""
     without = {name for name, each in ALL_COMMANDS.items() if "--dry-run" not in _get_options(each)}
-    assert without - PROCESSES - {"up"} == READ_ONLY
+    assert without - PROCESSES - {"up", "test-kit"} == READ_ONLY
 
 
 def test_one_option_has_one_spelling() -> None:
