@@ -12,8 +12,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from listeners import run_listener
+from mailraft.cluster.kit.smtp_sink import OK, SinkMessage, SmtpSink
 from mailraft.cluster.local import ports
-from scripted_relay import read_data
 
 SBIN = Path("/usr/sbin")
 SERVICES = """\
@@ -77,24 +77,10 @@ class Postfix:
         queues = (self.directory / "queue" / name for name in ("incoming", "active", "deferred"))
         return sum(len(files) for queue in queues for _, _, files in os.walk(queue))
 
-    async def serve_sink(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        """Act as the external SMTP server on one connection, and record each message in
-        `relayed`.
-        """
-        writer.write(b"220 sink\r\n")
-        recipients = []
-        while line := (await reader.readline()).decode().rstrip():
-            reply = b"250 ok\r\n"
-            if line.startswith("EHLO"):
-                reply = b"250-sink\r\n250-8BITMIME\r\n250 SMTPUTF8\r\n"
-            elif line.startswith("RCPT"):
-                recipients.append(line[line.index("<") + 1 : line.rindex(">")])
-            elif line == "DATA":
-                writer.write(b"354 continue\r\n")
-                message = await read_data(reader)
-                self.relayed += [(each, message) for each in recipients]
-                recipients = []
-            writer.write(reply)
+    def record_relayed(self, message: SinkMessage) -> str:
+        """Accept a message as the external SMTP server, and record it in `relayed`."""
+        self.relayed += [(each, message.content) for each in message.recipients]
+        return OK
 
 
 @asynccontextmanager
@@ -106,7 +92,9 @@ async def run_postfix(
     directory = Path(tempfile.mkdtemp(prefix="mailraft-postfix-"))
     try:
         instance = Postfix(directory, *ports.choose(2))
-        async with run_listener(instance.serve_sink) as sink_port:
+        # Without the extension DSN at the next hop, Postfix reports the relaying itself.
+        sink = SmtpSink(instance.record_relayed, extensions=("8BITMIME", "SMTPUTF8"))
+        async with run_listener(sink.serve) as sink_port:
             _configure(instance, sink_port, settings, submission_settings)
             try:
                 assert await _control(instance, "start") == 0, instance.read_log()

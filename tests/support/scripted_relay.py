@@ -10,7 +10,8 @@ from dataclasses import dataclass, field
 from functools import partial
 
 import waiting
-from listeners import run_listener
+from mailraft.cluster.kit.listener import run_listener
+from mailraft.cluster.kit.smtp_sink import read_data
 
 
 @dataclass
@@ -66,14 +67,6 @@ class ScriptedRelay:
                     message = await read_data(reader)
                     if await reply(".", "250 queued"):
                         self.messages.append(message)
-
-
-async def read_data(reader: asyncio.StreamReader) -> bytes:
-    """Read the message of a DATA command, and undo its dot-stuffing."""
-    lines = []
-    while (line := await reader.readuntil(b"\r\n")) != b".\r\n":
-        lines.append(line.removeprefix(b"."))
-    return b"".join(lines)
 
 
 @asynccontextmanager
