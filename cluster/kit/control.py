@@ -57,7 +57,7 @@ class KitControl:
     async def serve(self) -> AsyncIterator[None]:
         """Serve the API on a free loopback port during the block."""
         prefix = f"/{secrets.token_hex(16)}"
-        application = web.Application(middlewares=[_report_errors])
+        application = web.Application(middlewares=[_report_errors, self._explain_by_crash])
         application.add_routes(
             [
                 web.get(prefix, self._describe),
@@ -76,6 +76,15 @@ class KitControl:
             yield
         finally:
             await runner.cleanup()
+
+    @web.middleware
+    async def _explain_by_crash(self, request: web.Request, handler: Handler) -> web.StreamResponse:
+        """Report a crashed server in place of the timeout that it has caused."""
+        try:
+            return await handler(request)
+        except KitTimeoutError, errors.MailraftError:
+            self._cluster.faults.check_no_crash()
+            raise
 
     async def _describe(self, request: web.Request) -> web.Response:
         return web.json_response(self.addresses)

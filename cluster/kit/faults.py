@@ -54,11 +54,17 @@ class NodeFaults:
             else:
                 self._cluster.resume(node)
             del self._faults[node]
-        for child in self._cluster.children():
-            child.check_running()
+        self.check_no_crash()
         if self._is_recovering:
             await self.wait_until_healthy()
             self._is_recovering = False
+
+    def check_no_crash(self) -> None:
+        """Raise NotReadyError with the end of its log if a process has exited by itself."""
+        faulty_pids = {self._cluster.pid_of(each) for each in self._faults}
+        for child in self._cluster.children():
+            if child.pid not in faulty_pids:
+                child.check_running()
 
     async def wait_until_healthy(self) -> None:
         """Wait until all processes serve, and every replica has caught up and can vote."""

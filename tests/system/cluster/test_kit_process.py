@@ -68,7 +68,8 @@ def run_kit(*command):
 def has_ended(process):
     """Return whether a process has exited, whether or not it was reaped."""
     try:
-        return process.status() == psutil.STATUS_ZOMBIE
+        # The main thread becomes a zombie before the other threads have ended.
+        return process.status() == psutil.STATUS_ZOMBIE and process.num_threads() <= 1
     except psutil.NoSuchProcess:
         return True
 
@@ -116,12 +117,14 @@ def test_nothing_outlives_the_kit(temporary, number, command, status):
         kit.reset()
 
 
-def test_a_reset_reports_a_crashed_server():
+def test_a_crashed_server_is_reported():
     """A server that has exited without a request is not restarted, which would hide a defect."""
     with start_kit(["--nodes=1"]) as kit:
         router = psutil.Process(runfile.read(kit.certs.parent).router.pid)
         router.kill()
         block_until(lambda: has_ended(router), 60, poll_s=0.05)
+        with pytest.raises(KitError, match="router was killed by SIGKILL"):
+            kit.list_messages(timeout_s=0.1)
         with pytest.raises(KitError, match="router was killed by SIGKILL"):
             kit.reset()
     assert not kit.certs.exists()
