@@ -58,6 +58,7 @@ async def test_messages_are_received_unchanged():
         (b"RCPT TO:<b@example.net>\r\n", 503),
         (ENVELOPE + b"RCPT b\r\n", 501),
         (ENVELOPE + b"RSET\r\nDATA\r\n", 503),
+        (ENVELOPE + b"RSET\r\nRCPT TO:<c@example.net>\r\n", 503),
         (ENVELOPE + b"EHLO test\r\nDATA\r\n", 503),
         (ENVELOPE + b"MAIL FROM:<>\r\nDATA\r\n", 503),
         (ENVELOPE + b"RCPT TO:<c@example.net>\r\n", 452),
