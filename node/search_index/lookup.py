@@ -5,6 +5,9 @@ cancelled search ends. Each step is one read transaction. If text has been remov
 since the first step, the lookup decides nothing more, because the search may still see those
 messages in its older view of the replica.
 
+On a busy node, each step waits for an iteration of the event loop, which can take far longer than
+the step itself. A lookup therefore takes as few steps as its work allows.
+
 If few chunks can match, the search reads only the records of their hits. Otherwise it scans the
 mailbox, and the index excludes messages. Page tokens are the same either way, so any replica can
 continue a search.
@@ -18,14 +21,20 @@ from bisect import bisect_left, bisect_right
 from collections.abc import Awaitable, Callable, Collection, Generator, Iterator
 from functools import partial
 
-from mailraft.node.mailstore.queries.text_conditions import Pause, TextFilter
+from mailraft.node.mailstore.queries.text_conditions import Pause, TextFilter, TextVerdicts
 from mailraft.node.search_index import ngrams
 from mailraft.node.search_index.checksums import IndexDamagedError
 from mailraft.node.search_index.chunks import TextPart, TextQuery
 from mailraft.node.search_index.database import IndexReader, Segment
 from mailraft.node.search_index.history import IndexedAccount, PinnedAccount
 
-STEP_S = 0.004  # The search of another account waits for one step before each of its own.
+# The search of another account waits for one step before each of its own. This is CPU time, because
+# the search thread of a busy node waits for the GIL and for a core after every SQL statement.
+STEP_S = 0.004
+STEP_ELAPSED_MAX_S = 0.25  # A step that waits for a slow disk uses little CPU time.
+# Within these limits, a scan would ask for the whole account in its first batch of rows.
+SMALL_ACCOUNT_MESSAGES = 256
+SMALL_ACCOUNT_CHUNKS = 48
 # A search page that uses the index ends after this time.
 PAGE_S = 1.0
 # The limits on the n-grams that are looked up for one condition and for a whole filter.
@@ -57,17 +66,28 @@ class IndexLookup:
         self._ranges: list[str] = []
         self._candidate_ranges = 0  # The same for the whole filter, as a bitmap.
         self._newest_chunks = 0  # The chunks that follow the last segment.
+        self._is_searched = False  # Whether `open` has decided all indexed messages.
 
     @property
     def unindexed_count(self) -> int:
         return self._snapshot.record.next_message - self._indexed.indexed_end
 
-    async def open(self) -> bool:
-        """Read the bitmaps for the filter, and return whether the index can be used."""
-        if not await self._run(self._read_account) or not self._snapshot.continues(self._indexed):
+    async def open(self, *, expects_scan: bool = False) -> bool:
+        """Read the bitmaps for the filter, and return whether the index can be used.
+
+        With `expects_scan`, the same steps also decide all messages of a small account.
+        """
+        # The first step runs before the index is known to describe the messages of the snapshot.
+        # Its verdicts are withheld until then, because a search trusts those of its filter.
+        verdicts = TextVerdicts()
+        work = self._prepare(verdicts, expects_scan=expects_scan)
+        has_account = await self._run(partial(self._begin, work))
+        if not has_account or not self._snapshot.continues(self._indexed):
             return False
-        for step in self._split_into_steps(self._read_bitmaps()):
-            await step
+        while self._is_usable and not self._is_finished:
+            await self._run_step(work)
+        if self._is_usable:
+            self.filter.verdicts.update(verdicts)
         return self._is_usable
 
     def is_expired(self) -> bool:
@@ -85,6 +105,8 @@ class IndexLookup:
     def list_candidates(
         self, chunks_max: int, messages_max: int
     ) -> Generator[Pause, None, set[int] | None]:
+        if self._is_searched:
+            return None  # A scan needs no further step.
         indexed, ranges = self._indexed, self._candidate_ranges
         chunk_count = ranges.bit_count() + self._newest_chunks
         if chunk_count > chunks_max or self.unindexed_count > UNINDEXED_MAX:
@@ -110,23 +132,44 @@ class IndexLookup:
 
     # ---- On the search thread --------------------------------------------------------------------
 
-    def _read_account(self, db: IndexReader) -> bool:
+    def _begin(self, work: Iterator[None], db: IndexReader) -> bool:
+        """Run the first step of some work, and return whether the index has the account."""
         indexed = db.read_account(self._snapshot.prefix)
-        if indexed is not None:
-            self._indexed = indexed
-        return indexed is not None
+        if indexed is None:
+            return False
+        self._indexed = indexed
+        self._work_for_one_step(work, db)
+        return True
 
     def _advance(self, work: Iterator[None], db: IndexReader) -> bool:
         """Run one step of some work, and return whether the index is still usable."""
         current = db.read_account(self._snapshot.prefix)
         if current is None or current.epoch != self._indexed.epoch:
             return False
-        self._db, until_s = db, time.monotonic() + STEP_S
-        for _ in work:
-            if time.monotonic() >= until_s:
-                return True
-        self._is_finished = True
+        self._work_for_one_step(work, db)
         return True
+
+    def _work_for_one_step(self, work: Iterator[None], db: IndexReader) -> None:
+        self._db = db
+        cpu_end_s = time.thread_time() + STEP_S
+        end_s = time.monotonic() + STEP_ELAPSED_MAX_S
+        for _ in work:
+            if time.thread_time() >= cpu_end_s or time.monotonic() >= end_s:
+                return
+        self._is_finished = True
+
+    def _prepare(self, verdicts: TextVerdicts, *, expects_scan: bool) -> Iterator[None]:
+        yield from self._read_bitmaps()
+        if expects_scan and self._is_small_account():
+            number = 0
+            while number < self._indexed.indexed_end:
+                number, _ = yield from self._search_chunk(0, number, verdicts)
+            self._is_searched = True
+
+    def _is_small_account(self) -> bool:
+        if self._indexed.segments_end or self._newest_chunks > SMALL_ACCOUNT_CHUNKS:
+            return False
+        return self._snapshot.record.used_messages <= SMALL_ACCOUNT_MESSAGES
 
     def _read_bitmaps(self) -> Iterator[None]:
         indexed, bounds, queries = self._indexed, self._bounds, self._queries
@@ -168,25 +211,27 @@ class IndexLookup:
         return bitmap
 
     def _decide(self, numbers: list[int]) -> Iterator[None]:
+        verdicts = self.filter.verdicts
         position = 0
         while position < len(numbers):
             column = bisect_right(self._bounds, numbers[position]) - 1
             if self._select_queries(column):
-                end, _ = yield from self._search_chunk(column, numbers[position])
+                end, _ = yield from self._search_chunk(column, numbers[position], verdicts)
                 position = bisect_left(numbers, end, position)
             else:
                 following = bisect_left(numbers, self._bounds[column + 1], position)
-                self.filter.verdicts.decided.update(numbers[position:following])
+                verdicts.decided.update(numbers[position:following])
                 position = following
             yield
 
     def _collect(self, found: set[int], messages_max: int) -> Iterator[None]:
         """Add the possible matches to `found`, until there are more than `messages_max`."""
+        verdicts = self.filter.verdicts
         digits, column = _to_digits(self._candidate_ranges, 0), -1
         while (column := digits.find("1", column + 1)) >= 0:
             number = self._bounds[column]
             while number < self._bounds[column + 1]:
-                number, decided = yield from self._search_chunk(column, number)
+                number, decided = yield from self._search_chunk(column, number, verdicts)
                 found |= self.filter.select(decided)[1]
                 if len(found) > messages_max:
                     return
@@ -197,13 +242,13 @@ class IndexLookup:
         return [query for query, digits in pairs if digits[column] == "1"]
 
     def _search_chunk(
-        self, column: int, number: int
+        self, column: int, number: int, verdicts: TextVerdicts
     ) -> Generator[None, None, tuple[int, set[int]]]:
         """Decide the messages that are in range `column` and in the same chunk as `number`.
 
         Returns the number that follows these messages, and their numbers.
         """
-        queries, verdicts = self._select_queries(column), self.filter.verdicts
+        queries = self._select_queries(column)
         in_body = all(each.part is TextPart.BODY for each in queries)
         chunk = self._db.read_chunk(
             self._indexed.row, number, TextPart.BODY if in_body else TextPart.FIELD_NAMES

@@ -271,11 +271,13 @@ class SearchIndex:
         account_id: str,
         text_filter: TextFilter,
         within_s: float,
+        *,
+        expects_scan: bool = False,
     ) -> IndexLookup | None:
         """Return the index of an account for one search page, or None if it cannot be used.
 
         `view` must be a pinned view of the replica's current state. The page should end after
-        `within_s` at the latest.
+        `within_s`. `expects_scan` means that the caller will probably ask about all messages.
         """
         shard, prefix = self._shards.get(replica.group), account_key_prefix(account_id)
         if shard is None or replica.stopped:
@@ -284,7 +286,7 @@ class SearchIndex:
         if snapshot is None:
             return None
         lookup = IndexLookup(snapshot, text_filter, partial(self._read, shard), within_s)
-        is_usable = await lookup.open()
+        is_usable = await lookup.open(expects_scan=expects_scan)
         self._metrics.index_lookups.labels("used" if is_usable else "unavailable").inc()
         if self._on_demand and not is_usable and snapshot.has_mail:
             shard.demand(prefix)

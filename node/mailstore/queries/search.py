@@ -8,7 +8,7 @@ defines only its keys, because they are the positions in page tokens.
 
 If the search index can decide conditions on text, a scan reads only the records of possible
 matches (see search_rows.py). A page of a scan then pauses when its time slice expires, and it ends
-when it is full or has used up the time that the search index allows.
+when it is full, or has examined some messages and used up the time that the search index allows.
 
 The position of a message in the order does not change when it is moved or copied (see
 search_scans.py). In a full sort, the message number breaks ties. When threads are collapsed, a
@@ -41,6 +41,9 @@ from mailraft.v1 import message_pb2
 from mailraft.wire.derived_text import format_address
 
 EXAMINED_MAX = 2_000  # The maximum number of messages that one page of an index scan examines.
+# On a busy node, a page can spend all its time waiting for the search index. The next page would
+# wait again, so this one first examines this many messages.
+EXAMINED_MIN = 256
 UIDS_MAX = 100_000  # A page that lists only UIDs ends once it has this many.
 SORT_KEYS_MAX = 4
 # Text is sorted by a prefix of this length, because page tokens contain the sort key.
@@ -235,6 +238,8 @@ def _search_by_scan(view: View, query: SearchQuery, position: bytes) -> SearchTa
                 yield from _examine(query, record, cursor, collapse, page, uids_only=uids_only)
             if index is not None:
                 yield from threads.pause()
+        if batch.is_last:
+            break
         last = batch.last_cursor
         if index is not None and (index.is_expired() or len(page.uids) >= UIDS_MAX):
             page.next_position = last
@@ -262,7 +267,7 @@ def _must_end_page(
     if record is not None and _exceeds_thread_budget(threads, record.thread):
         return True
     if query.index is not None:
-        return query.index.is_expired()
+        return page.examined >= EXAMINED_MIN and query.index.is_expired()
     return page.examined >= EXAMINED_MAX or threads.paused or threads.should_yield()
 
 

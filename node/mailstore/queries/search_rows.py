@@ -36,6 +36,7 @@ class RowBatch:
     rows: list[CursorRow]  # The rows whose records must be read.
     last_cursor: bytes  # The cursor of the last row, even if that row was removed.
     uids: list[int] = field(default_factory=list)  # The certain matches, which are not in `rows`.
+    is_last: bool = False  # The scan is known to have no further rows.
 
 
 # A stream of batches, interleaved with the points at which the search pauses.
@@ -45,7 +46,7 @@ RowBatches = Iterator[RowBatch | Pause]
 def split_rows(rows: Iterator[CursorRow]) -> RowBatches:
     """Yield all rows of a scan in batches."""
     while chunk := list(islice(rows, search_scans.CHUNK_ROWS)):
-        yield RowBatch(chunk, chunk[-1][0])
+        yield RowBatch(chunk, chunk[-1][0], is_last=len(chunk) < search_scans.CHUNK_ROWS)
 
 
 class RowSelector:
@@ -110,19 +111,20 @@ class RowSelector:
         yield from split_rows(row for _, row in sorted(found))
 
     def _filter_rows(self, rows: Iterator[CursorRow]) -> RowBatches:
-        for batch in self._split(rows):
+        for batch, is_last in self._split(rows):
             numbers = [int.from_bytes(target) for _, target in batch]
             _, possible = yield from self._select(set(numbers))
             kept = [row for row, number in zip(batch, numbers, strict=True) if number in possible]
-            yield RowBatch(kept, batch[-1][0])
+            yield RowBatch(kept, batch[-1][0], is_last=is_last)
 
     def _filter_uids(self, rows: Iterator[tuple[bytes, bytes]]) -> RowBatches:
         """Filter rows of the UID index, and build cursors only for the undecided ones."""
-        for batch in self._split(rows):
+        for batch, is_last in self._split(rows):
             numbers = [int.from_bytes(target) for _, target in batch]
             certain, possible = yield from self._select(set(numbers))
             uids = keys.parse_uids(batch)
-            result = RowBatch([], search_scans.make_mailbox_cursor(self._mailbox, uids[-1], 0))
+            last_cursor = search_scans.make_mailbox_cursor(self._mailbox, uids[-1], 0)
+            result = RowBatch([], last_cursor, is_last=is_last)
             for uid, number in zip(uids, numbers, strict=True):
                 if number in certain:
                     result.uids.append(uid)
@@ -131,11 +133,14 @@ class RowSelector:
                     result.rows.append((cursor, keys.U64.pack(number)))
             yield result
 
-    def _split(self, rows: Iterator[tuple[bytes, bytes]]) -> Iterator[list[tuple[bytes, bytes]]]:
+    def _split(
+        self, rows: Iterator[tuple[bytes, bytes]]
+    ) -> Iterator[tuple[list[tuple[bytes, bytes]], bool]]:
+        """Yield the rows in batches, each with whether it is known to be the last one."""
         size_max = min(BATCH_ROWS_MAX, _BATCH_COST_MAX // self._index.filter.node_count)
         size = min(BATCH_ROWS_MIN, size_max)
         while batch := list(islice(rows, size)):
-            yield batch
+            yield batch, len(batch) < size
             size = min(4 * size, size_max)
 
     def _select(self, numbers: set[int]) -> Generator[Pause, None, tuple[set[int], set[int]]]:

@@ -79,6 +79,12 @@ class TextVerdicts:
         """Return whether a message satisfies a condition, or None if that is not known."""
         return number in self.hits[condition] if number in self.decided else None
 
+    def update(self, other: TextVerdicts) -> None:
+        """Add the verdicts of `other`, which must describe the same messages."""
+        for condition, numbers in other.hits.items():
+            self.hits[condition] |= numbers
+        self.decided |= other.decided
+
 
 @dataclass(frozen=True, slots=True)
 class _Node:

@@ -219,17 +219,23 @@ class QueryRunner:
                 yield from lookup.decide(numbers)
                 _, possible = text_filter.select(set(numbers))
                 decided += [row_by_number.pop(each) for each in numbers if each not in possible]
-            for record in turn.read_records(list(row_by_number)):
+            records = turn.read_records(list(row_by_number))
+            batch_end = 0
+            for offset, record in enumerate(records):
                 candidate = filters.SearchCandidate(record)
                 if (verdict := test(candidate)) is None:
+                    if offset >= batch_end:
+                        # A turn that has only waited for the search index still reads one batch.
+                        if texts.results and time.monotonic() > until_s:
+                            break
+                        decide = partial(texts.decide_batch, records[offset:], TURN_S)
+                        batch_end = offset + (yield from wait_for(decide))
                     verdict = yield from wait_for(partial(texts.matches, record))
                 decided.append(row_by_number[record.message])
                 if verdict:
                     matches[decided[-1]] = results.keys.extract(candidate)
                 if turn.should_pause():
                     yield None
-                if time.monotonic() > until_s:
-                    break
             if time.monotonic() > until_s:
                 break
         yield from turn.index.compute(partial(results.decide, decided, matches))

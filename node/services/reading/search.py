@@ -2,7 +2,7 @@
 
 The work of each page is bounded (see mailstore/queries/search.py) and runs in short time slices
 (see services/time_slicing.py). If a match depends on the text of a message that the search index
-lacks, the message is read afterwards, one at a time, up to limits on messages, bytes and time. The
+lacks, the message is read afterwards, in a batch, up to limits on messages, bytes and time. The
 next page continues after the last message examined.
 
 A page in an order that the store does not have, or one that meets too long a thread, is taken from
@@ -236,8 +236,9 @@ class SearchHandler:
             return None
         view.pin()
         within_s = (call.deadline_s - call.node.now_s()) / 4
+        expects_scan = _find_required_uid_set(request) is None
         return await self._index.open_lookup(
-            replica, view, request.account_id, text_filter, within_s
+            replica, view, request.account_id, text_filter, within_s, expects_scan=expects_scan
         )
 
 
@@ -334,12 +335,21 @@ async def _resolve_text_matches(
     def end_page() -> search.SearchPage:
         return replace(results, messages=messages, positions=positions, next_position=last)
 
-    for record, position in zip(results.messages, results.positions, strict=True):
-        late = texts.is_exhausted or call.node.now_s() > until_s
+    batch_end = 0
+    for offset, record in enumerate(results.messages):
+        position = results.positions[offset]
+        earlier_candidates = results.earlier_candidates.get(record.message)
+        # The next page would have to read the rest of a batch again.
+        is_finished = offset < batch_end and not earlier_candidates
+        late = not is_finished and (texts.is_exhausted or call.node.now_s() > until_s)
         if last and (late or len(messages) == page_size):
             return end_page()
-        matches = record.message not in results.undecided or await texts.matches(record)
-        if matches and (earlier_candidates := results.earlier_candidates.get(record.message)):
+        is_undecided = record.message in results.undecided
+        if is_undecided and offset >= batch_end:
+            batch = _choose_batch(results, offset, page_size - len(messages))
+            batch_end = offset + await texts.decide_batch(batch, until_s - call.node.now_s())
+        matches = not is_undecided or await texts.matches(record)
+        if matches and earlier_candidates:
             if not last:
                 # Otherwise a large message would leave no budget for the earlier messages of its
                 # thread.
@@ -355,6 +365,18 @@ async def _resolve_text_matches(
             positions.append(position)
         last = position
     return replace(results, messages=messages, positions=positions)
+
+
+def _choose_batch(
+    results: search.SearchPage, offset: int, free_rows: int
+) -> list[record_pb2.MessageRecord]:
+    """Return the messages from `offset` on that a page examines even if all of them match."""
+    batch = []
+    for record in results.messages[offset : offset + free_rows]:
+        batch.append(record)
+        if record.message in results.earlier_candidates:
+            break  # The earlier messages of its thread may need the rest of the read budget.
+    return batch
 
 
 def compile_filter(

@@ -1,8 +1,15 @@
-"""Decides whether messages match a filter by reading their text."""
+"""Decides whether messages match a filter by reading their text.
+
+A worker thread parses the messages in batches. On a busy node, its result waits for an iteration of
+the event loop, which takes far longer than parsing one message.
+"""
 
 from __future__ import annotations
 
 import asyncio
+import time
+from collections.abc import Sequence
+from typing import NamedTuple
 
 from mailraft.internal.v1 import record_pb2
 from mailraft.mime import message_text
@@ -17,6 +24,14 @@ from mailraft.wire import errors
 
 # Searching up to this much is faster than dispatching it to a worker thread.
 INLINE_MAX_BYTES = 8 * 1024
+# A batch ends with the message that reaches this size, so it occupies its thread only briefly.
+BATCH_MAX_BYTES = 512 * 1024
+
+
+class _UnparsedText(NamedTuple):
+    record: record_pb2.MessageRecord
+    raw: bytes
+    header_charset: str | None  # This is set if `raw` is the stored header of a cold message.
 
 
 class TextMatcher:
@@ -36,43 +51,82 @@ class TextMatcher:
         self.results: dict[int, bool] = {}  # The results so far, by message number.
         self.texts_read = self.bytes_read = 0
 
+    @property
+    def is_exhausted(self) -> bool:
+        """Whether a batch must not read further messages."""
+        return False
+
     async def matches(self, record: record_pb2.MessageRecord) -> bool:
         """Return whether a message matches, reading its text at most once. Raises BLOB_CORRUPT."""
-        number = record.message
-        if number not in self.results:
-            self.results[number] = await self._evaluate(record)
-        return self.results[number]
+        if record.message not in self.results:
+            await self.decide_batch([record], within_s=0.0)
+        return self.results[record.message]
 
-    async def _evaluate(self, record: record_pb2.MessageRecord) -> bool:
-        test, index = self._test, self._index
+    async def decide_batch(
+        self, records: Sequence[record_pb2.MessageRecord], within_s: float
+    ) -> int:
+        """Add the first of some messages to `results`, and return how many, which is at least one.
+
+        No further message is read after `within_s`. Raises BLOB_CORRUPT.
+        """
+        until_s = time.monotonic() + within_s
+        await self._look_up(records)
+        texts: list[_UnparsedText] = []
+        size_bytes = 0
+        count = 0
+        for record in records:
+            is_full = size_bytes >= BATCH_MAX_BYTES or self.is_exhausted
+            if count and (is_full or time.monotonic() >= until_s):
+                break
+            count += 1
+            if text := await self._read_if_undecided(record):
+                texts.append(text)
+                size_bytes += len(text.raw)
+        if size_bytes > INLINE_MAX_BYTES:
+            self.results.update(await asyncio.to_thread(self._test_texts, texts))
+        else:
+            self.results.update(self._test_texts(texts))
+        return count
+
+    async def _look_up(self, records: Sequence[record_pb2.MessageRecord]) -> None:
         # The scan has not looked up the other messages of a thread, nor any after its time ran out.
-        for work in index.decide([record.message]) if index is not None else ():
-            if work is not None:
-                await work
-        if (verdict := test(filters.SearchCandidate(record))) is not None:
-            return verdict
+        if self._index is not None:
+            for work in self._index.decide([each.message for each in records]):
+                if work is not None:
+                    await work
+
+    async def _read_if_undecided(self, record: record_pb2.MessageRecord) -> _UnparsedText | None:
+        """Return the text of a message, or add it to `results` if that needs no text."""
+        number = record.message
+        if number in self.results:
+            return None
+        await self._call.step.checkpoint()
+        if (verdict := self._test(filters.SearchCandidate(record))) is not None:
+            self.results[number] = verdict
+            return None
         try:
-            row = queries.get_message_body(self._replica.view, self._account_id, record.message)
+            row = queries.get_message_body(self._replica.view, self._account_id, number)
         except MailstoreError:
-            return False  # The message was expunged after the index scan.
+            self.results[number] = False  # The message was expunged after the index scan.
+            return None
         self.texts_read += 1
         try:
             raw, charset = await self._read_searched(row)
         except errors.BlobNotFoundError:
-            return False  # The message was purged while it was being read.
+            self.results[number] = False  # The message was purged while it was being read.
+            return None
+        return _UnparsedText(record, raw, charset)
 
-        # This can be slow, because hundreds of conditions may each scan the entire text.
-        def read() -> bool:
+    def _test_texts(self, texts: Sequence[_UnparsedText]) -> dict[int, bool]:
+        """Parse and test messages, which is slow if hundreds of conditions each scan the text."""
+        results = {}
+        for record, raw, charset in texts:
             if charset is None:
                 text = message_text.extract_searchable_text(raw)
             else:
                 text = message_text.extract_header_text(raw, charset)
-            return test(filters.SearchCandidate(record, text)) is not False
-
-        if len(raw) > INLINE_MAX_BYTES:
-            return await asyncio.to_thread(read)
-        await self._call.step.checkpoint()
-        return read()
+            results[record.message] = self._test(filters.SearchCandidate(record, text)) is not False
+        return results
 
     async def _read_searched(self, row: queries.BodyRow) -> tuple[bytes, str | None]:
         """Return the part of a message that the filter needs, and for a cold header its charset."""

@@ -202,15 +202,15 @@ async def test_a_new_parser_changes_the_order(node):
 async def test_a_repeated_call_continues_the_work(node, monkeypatch):
     """The texts that were read before a call was cancelled are not read again."""
     monkeypatch.setattr(query_runner, "TURN_ROWS", 1)
-    matches, is_stalled = TextMatcher.matches, asyncio.Event()
+    decide_batch, is_stalled = TextMatcher.decide_batch, asyncio.Event()
 
-    async def stall_once(self, record):
-        if record.message == tokens.parse_message_id(node.ids[2]) and not is_stalled.is_set():
+    async def stall_once(self, records, within_s):
+        if records[0].message == tokens.parse_message_id(node.ids[2]) and not is_stalled.is_set():
             is_stalled.set()
             await asyncio.Event().wait()
-        return await matches(self, record)
+        return await decide_batch(self, records, within_s)
 
-    monkeypatch.setattr(TextMatcher, "matches", stall_once)
+    monkeypatch.setattr(TextMatcher, "decide_batch", stall_once)
     first = asyncio.create_task(list_subjects(node, only=in_body("about")))
     await is_stalled.wait()
     first.cancel()

@@ -67,6 +67,7 @@ async def test_pages_that_run_out_of_time_still_advance(
     """A search is complete and correct even if each of its steps exceeds the page's time."""
     monkeypatch.setattr(lookup, "STEP_S", 0)
     monkeypatch.setattr(lookup, "PAGE_S", 0)
+    monkeypatch.setattr(search, "EXAMINED_MIN", 1)
     monkeypatch.setattr(search_rows, "CHUNK_COST", 1)
     in_range = in_body("w01")
     request = search_pb2.SearchMessagesRequest(account_id=ACCOUNT, filter=in_range)
