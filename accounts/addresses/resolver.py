@@ -172,11 +172,11 @@ class AddressResolver:
         """Return the current domains and address policy."""
         return await self._source.read() if isinstance(self._source, DomainCache) else self._source
 
-    async def check_restore(self) -> None:
+    async def check_restore(self, *, as_of_request: bool = False) -> None:
         """Raise RestoreInProgressError during a restore, and forget the names from before it."""
         if self.gate is None:
             return
-        await self.gate.check()
+        await self.gate.check(as_of_request=as_of_request)
         if self._gate_generation != self.gate.generation:
             self._gate_generation = self.gate.generation
             self._index = NameIndex(self._client)
@@ -185,7 +185,8 @@ class AddressResolver:
                 self._cache.clear()
 
     async def _read_table_for_mail(self) -> DomainTable:
-        await self.check_restore()
+        # A restore that begins after this check is noticed when the lookup is confirmed.
+        await self.check_restore(as_of_request=True)
         return await self.read_table()
 
     async def _confirm(self, expansion: _Expansion, *, is_unknown: bool = False) -> None:

@@ -132,11 +132,17 @@ class RestoreGate:
         self._is_in_use = False
         self._is_search_denied = False
 
-    async def check(self) -> None:
-        """Raise RestoreInProgressError during a restore. Call it before reading the store."""
+    async def check(self, *, as_of_request: bool = False) -> None:
+        """Raise RestoreInProgressError during a restore. Call it before reading the store.
+
+        With `as_of_request`, a restore that has begun during `as_one_request` may go unnoticed.
+        """
         cluster_map = await self._map.get_recent(MAP_MAX_AGE_S)
         # The shard with the domains does not respond until a restore has installed it.
-        if cluster_map.HasField("restore") or (await self._domains.read()).is_restoring:
+        is_restoring = cluster_map.HasField("restore")
+        if not is_restoring:
+            is_restoring = (await self._domains.read(as_of_request=as_of_request)).is_restoring
+        if is_restoring:
             if not self._is_restoring:
                 log.warning("mail is deferred until `mailraft restore cluster` has finished")
             self._is_restoring = True
@@ -147,10 +153,11 @@ class RestoreGate:
             self.generation += 1
             self._domains.discard()
 
-    async def confirm(self, seen_name: str) -> None:
+    async def confirm(self, seen_name: str, *, as_of_request: bool = False) -> None:
         """Raise RestoreInProgressError if a read that has just ended may have met a restore.
 
         `seen_name` is an account or an alias that the read has found, if there is one.
+        `as_of_request` is safe only if the read had ended before `as_one_request` began.
         """
         generation = self.generation
         if seen_name and not self._is_in_use:
@@ -158,7 +165,7 @@ class RestoreGate:
             if await self._wait_for_map(seen_name):
                 self._is_in_use = True
                 self._any_name.assume(seen_name)
-        await self.check()
+        await self.check(as_of_request=as_of_request)
         if self.generation != generation:
             raise RestoreInProgressError
 

@@ -3,6 +3,9 @@
 One read of the account that holds the domains confirms the table for `MAX_AGE_S`. A writer waits
 equally long before it reports success, so no request can miss an acknowledged change. If that
 account's shard fails, the last known table stays in use, because all mail would stop otherwise.
+
+On a busy cluster, that read takes longer than `MAX_AGE_S`, so each use of the table would wait for
+another one. A request that uses the table several times therefore runs in `as_one_request`.
 """
 
 from __future__ import annotations
@@ -11,9 +14,10 @@ import asyncio
 import logging
 import math
 import time
-from collections.abc import Callable
-from contextlib import suppress
-from dataclasses import replace
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from contextvars import ContextVar
+from dataclasses import dataclass, replace
 from typing import Final
 
 from mailraft.accounts.domains.records import (
@@ -45,6 +49,33 @@ READ_DEADLINE_S: Final = 2.0
 LAST_RESORT_DEADLINE_S: Final = 5.0
 # Each denied read is written to the audit log, and only a new certificate changes its result.
 DENIED_MAX_AGE_S: Final = 3_600.0
+# A request that has waited for longer, such as during an outage, confirms the table again.
+REQUEST_MAX_AGE_S: Final = 10.0
+
+
+@dataclass(slots=True)
+class _RequestStart:
+    time_s: float
+
+
+_request_start: ContextVar[_RequestStart | None] = ContextVar("request_start", default=None)
+
+
+@contextmanager
+def as_one_request() -> Iterator[None]:
+    """Let a block use any table that has the changes which were acknowledged before it began.
+
+    The block must not change the domains, because it might not see its own change. A nested block
+    is a part of the outer one.
+    """
+    outer = _request_start.get()
+    start = _RequestStart(min(time.monotonic(), outer.time_s if outer else math.inf))
+    token = _request_start.set(start)
+    try:
+        yield
+    finally:
+        start.time_s = math.inf  # A task that the block has started may outlive it.
+        _request_start.reset(token)
 
 
 class DomainCache:
@@ -71,18 +102,25 @@ class DomainCache:
         self._etags: dict[str, str] | None = None  # These belong to the loaded collections.
         self._refresh: asyncio.Task[None] | None = None
         self._started_s = -math.inf
+        self._confirmed_s = -math.inf  # The last successful refresh began at this time.
 
     @property
     def is_loaded(self) -> bool:
         """Whether the stored domains have been read at least once."""
         return self._etags is not None
 
-    async def read(self) -> DomainTable:
+    async def read(self, *, as_of_request: bool = True) -> DomainTable:
         """Return the current table, or the last known one while its shard does not respond.
 
-        Raises MailraftError if no table is known.
+        Within `as_one_request`, the table may be as old as the request, unless `as_of_request` is
+        false. Raises MailraftError if no table is known.
         """
-        required_s = self._now() - self._max_age_s
+        as_of_s = self._now()
+        if as_of_request and (start := _request_start.get()):
+            as_of_s = min(as_of_s, max(start.time_s, as_of_s - REQUEST_MAX_AGE_S))
+        required_s = as_of_s - self._max_age_s
+        if self.failure is None and self._confirmed_s > required_s:
+            return self.table
         # A refresh that is in progress may have started too early, so a second one may follow.
         while self._refresh is not None or self._started_s <= required_s:
             if self.failure is not None and self.is_loaded:
@@ -106,6 +144,7 @@ class DomainCache:
         self._etags = None
         self._state = ""
         self._started_s = -math.inf
+        self._confirmed_s = -math.inf
 
     def close(self) -> None:
         """Cancel the refresh that is in progress."""
@@ -138,6 +177,7 @@ class DomainCache:
                 await self._load_if_disabled()
         else:
             self.failure = None
+            self._confirmed_s = self._started_s
         finally:
             self._refresh = None
 

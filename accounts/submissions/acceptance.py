@@ -16,6 +16,7 @@ from typing import Final, NamedTuple
 from weakref import WeakValueDictionary
 
 from mailraft.accounts.addresses.resolver import AddressResolver
+from mailraft.accounts.domains.cache import as_one_request
 from mailraft.accounts.domains.suspension import DomainSuspendedError
 from mailraft.accounts.queue.entries import (
     CHUNK_BYTES,
@@ -116,8 +117,9 @@ class Submitter:
             await self._client._require_feature_level(feature_levels.SUBMISSION_EVENTS, {})
         # If a whole burst advanced in step, all of its calls would miss their deadline together.
         slots = self._slots.setdefault(request.account_id, asyncio.Semaphore(CONCURRENT_SENDS_MAX))
-        async with slots:
-            return await self._send(request, scope, email)
+        with as_one_request():
+            async with slots:
+                return await self._send(request, scope, email)
 
     async def _send(
         self, request: pb.SendMessageRequest, scope: AccountScope, email: SubmittedEmail | None

@@ -16,6 +16,7 @@ from typing import Literal, NamedTuple
 from mailraft.accounts.addresses.directory import UnusableNameError
 from mailraft.accounts.addresses.resolver import AddressResolver
 from mailraft.accounts.addresses.restore_gate import EmptyClusterError, RestoreInProgressError
+from mailraft.accounts.domains.cache import as_one_request
 from mailraft.accounts.domains.stages import AccountNotMovedError, read_is_served_here
 from mailraft.accounts.logins.revocation import find_revocation
 from mailraft.accounts.shares.received import ShareFinder
@@ -285,6 +286,11 @@ class LoginManager:
         A `service` may leave `peer` empty. Accounts outside its scope appear not to exist.
         """
         progress = _Progress(self._split_master_name(credentials), peer, listener, service)
+        with as_one_request():
+            return await self._log_in(progress)
+
+    async def _log_in(self, progress: _Progress) -> AuthenticatedUser:
+        listener = progress.listener
         try:
             await self._addresses.read_table()
             if listener == _DELEGATE_LISTENER:

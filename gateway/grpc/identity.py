@@ -9,6 +9,7 @@ from typing import Final
 
 from mailraft.accounts.addresses.resolver import AddressResolver
 from mailraft.accounts.addresses.typed import extract_address
+from mailraft.accounts.domains.cache import as_one_request
 from mailraft.accounts.logins.profile import ProfileReader
 from mailraft.client import AsyncClient, errors
 from mailraft.gateway.auth.authenticator import SecretKind
@@ -61,12 +62,14 @@ class IdentityServicer:
             raise errors.BadFieldError(fields={"token": problem})
         peer = _parse_client_address(request.client_address)
         service = CallingService(str(call.caller or "service"), call.scope)
-        with _convert_refusals():
-            user = await self._logins.log_in(credentials, peer, LISTENER, service)
-        await self._provide_mailboxes(user)
+        with as_one_request():
+            with _convert_refusals():
+                user = await self._logins.log_in(credentials, peer, LISTENER, service)
+            await self._provide_mailboxes(user)
+            described = await self._describe(user, call, omit_profile=request.omit_profile)
         is_external = (user.master or user).password_name is None
         return pb.LogInResponse(
-            user=await self._describe(user, call, omit_profile=request.omit_profile),
+            user=described,
             password_name=user.password_name or "",
             master_account_id=user.master.account_id if user.master else "",
             login_state=encode_login_state(user),
@@ -81,13 +84,14 @@ class IdentityServicer:
             raise errors.BadFieldError(fields={"name": "must not be empty"})
         name = _parse_name(request.name)
         is_refresh = request.HasField("login_state")
-        with _convert_refusals():
-            if is_refresh:
-                user = await self._refresh(name, decode_login_state(request.login_state), call)
-            else:
-                user = await self._logins.resolve(name, call.scope)
-                await self._provide_mailboxes(user)
-        described = await self._describe(user, call, omit_profile=request.omit_profile)
+        with as_one_request():
+            with _convert_refusals():
+                if is_refresh:
+                    user = await self._refresh(name, decode_login_state(request.login_state), call)
+                else:
+                    user = await self._logins.resolve(name, call.scope)
+                    await self._provide_mailboxes(user)
+            described = await self._describe(user, call, omit_profile=request.omit_profile)
         return pb.ResolveUserResponse(user=described, login_checked=is_refresh)
 
     async def _refresh(

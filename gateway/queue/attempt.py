@@ -13,6 +13,7 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import Final, Literal, NamedTuple
 
+from mailraft.accounts.domains.cache import as_one_request
 from mailraft.accounts.queue.entries import (
     EntryRef,
     NewEntry,
@@ -238,7 +239,9 @@ class EntryProcessor:
     async def _run_handler(self, claim: Claim) -> Outcome:
         try:
             async with asyncio.timeout(self._policy.attempt_timeout_s):
-                completion = await self._handler.handle(claim)
+                # This follows the claim, so mail that was still unclaimed obeys a suspension.
+                with as_one_request():
+                    completion = await self._handler.handle(claim)
         except PermanentError as error:
             return await self._abandon(claim, Outcome("failed", str(error)))
         except ClaimLostError:

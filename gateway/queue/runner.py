@@ -13,6 +13,7 @@ from contextlib import aclosing, suppress
 from typing import Final
 
 from mailraft.accounts.addresses.restore_gate import RestoreGate, RestoreInProgressError
+from mailraft.accounts.domains.cache import as_one_request
 from mailraft.accounts.queue.entries import PREFIX, EntryRef, NewEntry, list_shards, now_ms
 from mailraft.client import AsyncClient, Consistency, errors
 from mailraft.common.background import BackgroundTask, OnFailure
@@ -131,9 +132,7 @@ class QueueRunner:
         """Process one entry, and return how long the worker has to pause."""
         new_entry = self._new_entries.pop(ref, None)
         try:
-            if self._gate is not None:
-                await self._gate.check()
-                await self._gate.confirm(ref.account_id)  # A restore may have brought the entry.
+            await self._check_restore(ref)
             outcome = await self._processor.process(ref, new_entry)
         except RestoreInProgressError:
             return 0.0  # The entry is unchanged, so each poll offers it again.
@@ -155,6 +154,13 @@ class QueueRunner:
         if outcome.status == "continued":
             self.offer(ref)
         return self._policy.service_down_pause_s if outcome.is_service_down else 0.0
+
+    async def _check_restore(self, ref: EntryRef) -> None:
+        """Raise RestoreInProgressError during a restore, which may have brought the entry."""
+        if self._gate is not None:
+            with as_one_request():
+                await self._gate.check(as_of_request=True)
+                await self._gate.confirm(ref.account_id, as_of_request=True)
 
     async def _run_poll(self) -> bool:
         """Poll all shards, and return whether the next poll must follow at once."""
