@@ -35,12 +35,18 @@ def register_submission_handlers(
     outbox: Outbox, delivery: LocalDelivery, addresses: AddressResolver, metrics: GatewayMetrics
 ) -> None:
     """Let the queue of a gateway process the kinds of submissions that it can release."""
-    handler = SubmissionHandler(LocalTransport(delivery).send, outbox.check, outbox.policy, metrics)
+    # A repeated local delivery stores no copy, so every attempt may transfer its mail at once.
+    transfers_max = max(SUBMISSION_POLICY.concurrency, SUBMISSION_POLICY.concurrency_max)
+    local = LocalTransport(delivery)
+    handler = SubmissionHandler(local.send, outbox.check, outbox.policy, metrics, transfers_max)
     outbox.queue.register(LOCAL_SUBMIT_KIND, handler, SUBMISSION_POLICY)
     if outbox.sender is not None:
-        transport = RelayTransport(outbox.sender, addresses)
-        handler = SubmissionHandler(transport.send, outbox.check, outbox.policy, metrics)
-        outbox.queue.register(SUBMIT_KIND, handler, outbox.sender.scale_policy(SUBMISSION_POLICY))
+        policy = outbox.sender.scale_policy(SUBMISSION_POLICY)
+        relay = RelayTransport(outbox.sender, addresses)
+        handler = SubmissionHandler(
+            relay.send, outbox.check, outbox.policy, metrics, policy.concurrency
+        )
+        outbox.queue.register(SUBMIT_KIND, handler, policy)
 
 
 class RelayTransport:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import time
 from collections import Counter
 from collections.abc import Awaitable, Callable
@@ -25,9 +26,17 @@ from mailraft.gateway.queue.handler import Completion, PermanentError, QueuePoli
 from mailraft.v1.document_pb2 import Document
 from mailraft.wire.addresses import MailAddress
 
+# After this wait for a transfer, mail is deferred, and another gateway may send it.
+TRANSFER_WAIT_MAX_S = 30.0
 # A user waits for this mail, so that of a dead gateway is found sooner than other entries.
 SUBMISSION_POLICY: Final = QueuePolicy(
-    concurrency=16, poll_interval_s=5.0, claim_s=30.0, checks_store_clock=True
+    concurrency=16,
+    concurrency_max=64,
+    poll_interval_s=5.0,
+    claim_s=30.0,
+    # The relay keeps its full time, because a timeout after the data could repeat the mail.
+    attempt_timeout_s=QueuePolicy().attempt_timeout_s + TRANSFER_WAIT_MAX_S,
+    checks_store_clock=True,
 )
 
 _LATEST_MS: Final = 2**48
@@ -38,7 +47,11 @@ SubmissionTransport = Callable[[CheckedMessage, ReleaseStatus], Awaitable[None]]
 
 
 class SubmissionHandler:
-    """Releases the submissions of one kind through a transport."""
+    """Releases the submissions of one kind through a transport.
+
+    A transfer lasts until its result is stored. `transfers_max` therefore limits both the
+    connections of the transport and the messages that are sent twice if the gateway dies.
+    """
 
     def __init__(
         self,
@@ -46,7 +59,9 @@ class SubmissionHandler:
         check: TransmissionCheck,
         policy: OutgoingPolicy,
         metrics: GatewayMetrics,
+        transfers_max: int,
     ) -> None:
+        self._transfers = asyncio.Semaphore(transfers_max)
         self._transport = transport
         self._check = check
         self._policy = policy
@@ -72,12 +87,13 @@ class SubmissionHandler:
         pending = status.record.list_pending()
         if not pending:
             return Completion("no recipient was pending")
+        was_busy = False
         try:
             message = await self._check.admit(claim, status.record)
             status.results.update((each.address, each) for each in message.refusals)
             if status.list_remaining():
-                await self._transport(message, status)
-            await status.store_sent()
+                was_busy = self._transfers.locked()
+                await self._transfer(message, status)
         except errors.SenderNotAllowedError as error:
             status.add(pending, RecipientState.FAILED, "5.7.1", str(error))
         except MailExpiredError:
@@ -94,7 +110,19 @@ class SubmissionHandler:
             raise TemporaryError(summary)
         if all(each.state.is_failure for each in status.results.values()):
             raise PermanentError(summary)
-        return Completion(summary)
+        return Completion(summary, was_service_busy=was_busy)
+
+    async def _transfer(self, message: CheckedMessage, status: ReleaseStatus) -> None:
+        try:
+            async with asyncio.timeout(TRANSFER_WAIT_MAX_S):
+                await self._transfers.acquire()
+        except TimeoutError:
+            raise TemporaryError("the relay is busy with other mail") from None
+        try:
+            await self._transport(message, status)
+            await status.store_sent()
+        finally:
+            self._transfers.release()
 
     async def abandon(self, claim: Claim, reason: str) -> str:
         """Fail the recipients that are still pending, and report that to the sender."""

@@ -85,10 +85,17 @@ class RelaySender:
 
     def scale_policy(self, policy: QueuePolicy) -> QueuePolicy:
         """Return the policy of a kind of entry, with its share of the relay's concurrency."""
-        workers = policy.concurrency * self.relay.concurrency / DEFAULT_CONCURRENCY
+        return replace(
+            policy,
+            concurrency=self._scale_concurrency(policy.concurrency),
+            concurrency_max=self._scale_concurrency(policy.concurrency_max),
+        )
+
+    def _scale_concurrency(self, default: int) -> int:
+        attempts = default * self.relay.concurrency / DEFAULT_CONCURRENCY
         if self.relay.messages_per_s:
-            workers = min(workers, self.relay.messages_per_s * _CLAIMED_AHEAD_S)
-        return replace(policy, concurrency=math.ceil(workers))
+            attempts = min(attempts, self.relay.messages_per_s * _CLAIMED_AHEAD_S)
+        return math.ceil(attempts)
 
     async def send(
         self, message: CheckedMessage, envelope: RelayEnvelope, status: AttemptResults

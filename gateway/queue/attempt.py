@@ -8,8 +8,8 @@ import math
 import random
 import re
 import time
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import replace
 from typing import Final, Literal, NamedTuple
 
@@ -25,7 +25,12 @@ from mailraft.accounts.queue.entries import (
 from mailraft.accounts.shared_calls import SharedDocuments, SharedDocumentsTable
 from mailraft.client import AsyncClient, PutDocument, UpdateDocument, errors
 from mailraft.gateway.common.metrics import GatewayMetrics
-from mailraft.gateway.queue.claim import Claim, ClaimLostError, MissingChunkError
+from mailraft.gateway.queue.claim import (
+    SMALL_PAYLOAD_MAX_BYTES,
+    Claim,
+    ClaimLostError,
+    MissingChunkError,
+)
 from mailraft.gateway.queue.clock_jumps import HOLD_REASON, JUMP_MS, ClockJumpGuard
 from mailraft.gateway.queue.handler import (
     PermanentError,
@@ -53,12 +58,20 @@ class NotDueError(Exception):
         self.due_ms = due_ms
 
 
+class LargeEntryLimitError(Exception):
+    """The entry has not been claimed, because the most large entries are already in progress."""
+
+
 class Outcome(NamedTuple):
-    """The result of an attempt. `status` is a label of the metric and appears in the log."""
+    """The result of an attempt. `status` is a label of the metric and appears in the log.
+
+    `allows_more` means that a further concurrent attempt like this one would not have had to wait.
+    """
 
     status: Literal["done", "continued", "deferred", "failed", "expired", "interrupted"]
     detail: str
     is_service_down: bool = False
+    allows_more: bool = False
 
 
 def compute_backoff_s(policy: QueuePolicy, attempts: int, is_service_down: bool) -> float:
@@ -92,6 +105,11 @@ async def _postpone(
         raise ClaimLostError("the entry has been changed") from None
 
 
+def _is_large(entry: QueueEntry) -> bool:
+    # Any application can write an entry, so its size may contradict its number of chunks.
+    return entry.size_bytes > SMALL_PAYLOAD_MAX_BYTES or entry.chunks > 1
+
+
 def remove_local_parts(text: str) -> str:
     """Return a text in which each address has only its domain."""
     return _LOCAL_PART.sub("*@", text)
@@ -120,21 +138,24 @@ class EntryProcessor:
         self._store_ms = 0  # The store's clock showed this at the monotonic time `_store_read_s`.
         self._store_read_s = -math.inf
         self._jumps = ClockJumpGuard(now_ms())
+        self._large_entries = 0
 
     async def process(self, ref: EntryRef, new_entry: NewEntry | None = None) -> Outcome | None:
         """Make one attempt. Return None if the entry is gone, or if another gateway was faster.
 
-        Raises NotDueError if the entry is scheduled, deferred or claimed.
+        Raises NotDueError if the entry is scheduled, deferred or claimed, and LargeEntryLimitError.
         """
-        try:
-            claim = await self._acquire(ref, new_entry)
-        except ClaimLostError, errors.AccountNotFoundError:
-            return None
-        if claim is None:
-            return None
+        with ExitStack() as held:
+            try:
+                claim = await self._acquire(ref, new_entry, held)
+            except ClaimLostError, errors.AccountNotFoundError:
+                return None
+            return None if claim is None else await self._process_claimed(claim)
+
+    async def _process_claimed(self, claim: Claim) -> Outcome:
         renewing = asyncio.create_task(claim.keep_renewed())
         try:
-            with self._metrics.queue_active.labels(ref.kind).track_inprogress():
+            with self._metrics.queue_active.labels(claim.ref.kind).track_inprogress():
                 outcome = await self._run_handler(claim)
         except ClaimLostError as error:
             outcome = Outcome("interrupted", str(error))
@@ -145,7 +166,19 @@ class EntryProcessor:
             await self._record(claim, outcome)
         return outcome
 
-    async def _acquire(self, ref: EntryRef, new_entry: NewEntry | None) -> Claim | None:
+    @contextmanager
+    def _count_large_entry(self) -> Iterator[None]:
+        if self._large_entries >= self._policy.concurrency:
+            raise LargeEntryLimitError
+        self._large_entries += 1
+        try:
+            yield
+        finally:
+            self._large_entries -= 1
+
+    async def _acquire(
+        self, ref: EntryRef, new_entry: NewEntry | None, held: ExitStack
+    ) -> Claim | None:
         documents = self._documents.open(ref.account_id, ref.incarnation)
         if time.monotonic() - self._store_read_s > _STORE_TIME_MAX_AGE_S:
             new_entry = None  # Only a read shows the store's clock.
@@ -169,6 +202,8 @@ class EntryProcessor:
             await documents.client.write_documents(ref.account_id, [change])
             return None
         entry = await self._check_due(documents, ref, document, entry, clock_lead_ms)
+        if _is_large(entry):
+            held.enter_context(self._count_large_entry())
         claim = Claim(
             documents,
             ref,
@@ -254,7 +289,12 @@ class EntryProcessor:
             elif claim.age_ms >= self._policy.age_max_s * 1000:
                 return await self._abandon(claim, Outcome("expired", reason))
             return Outcome("deferred", reason, isinstance(error, ServiceDownError))
-        return Outcome("continued" if completion.run_again else "done", completion.detail)
+        allows_more = not completion.was_service_busy and not _is_large(claim.entry)
+        return Outcome(
+            "continued" if completion.run_again else "done",
+            completion.detail,
+            allows_more=allows_more,
+        )
 
     async def _abandon(self, claim: Claim, failure: Outcome) -> Outcome:
         try:

@@ -28,7 +28,8 @@ log = logging.getLogger(__name__)
 
 _CONFLICTS_MAX: Final = 8
 _RENEWALS_PER_CLAIM: Final = 4
-_SHARED_READ_MAX_BYTES: Final = 64 * 1024  # A larger payload would delay the reads of other mail.
+# A larger payload would delay the reads of other mail, and many of them would fill the memory.
+SMALL_PAYLOAD_MAX_BYTES: Final = 64 * 1024
 
 
 class ClaimLostError(Exception):
@@ -117,7 +118,7 @@ class Claim:
             yield chunk.content
 
     async def _read_chunk(self, name: str) -> Document | None:
-        if self.entry.size_bytes <= _SHARED_READ_MAX_BYTES:
+        if self.entry.size_bytes <= SMALL_PAYLOAD_MAX_BYTES:
             return (await self.documents.read([name])).found.get(name)
         found = await self.client.get_documents(
             self.ref.account_id, [name], consistency=Consistency.LEASE

@@ -37,10 +37,12 @@ class Completion:
     """The result of a successful attempt. `detail` is logged.
 
     If `run_again` is true, the entry is not removed, and is due again at once.
+    `was_service_busy` means that the attempt had to wait for others to finish with the service.
     """
 
     detail: str
     run_again: bool = False
+    was_service_busy: bool = False
 
 
 class QueueHandler(Protocol):
@@ -68,11 +70,13 @@ class QueuePolicy:
     """The limits and intervals for one kind of entry.
 
     `concurrency` limits the attempts in progress per gateway, each of which holds about one chunk
-    of its payload in memory. The default of `age_max_s` is Postfix's maximal_queue_lifetime.
+    of its payload in memory. A higher `concurrency_max` allows further attempts for small entries
+    while there is a backlog. The default of `age_max_s` is Postfix's maximal_queue_lifetime.
     With `checks_store_clock`, a time has come only if the store's clock has reached it as well.
     """
 
     concurrency: int = 8
+    concurrency_max: int = 0
     age_max_s: float = 5 * 86_400.0
     backoff_min_s: float = 10.0
     backoff_max_s: float = 3_600.0

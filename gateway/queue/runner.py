@@ -19,7 +19,13 @@ from mailraft.client import AsyncClient, Consistency, errors
 from mailraft.common.background import BackgroundTask, OnFailure
 from mailraft.common.process_tasks import start_task
 from mailraft.gateway.common.metrics import GatewayMetrics
-from mailraft.gateway.queue.attempt import EntryProcessor, NotDueError
+from mailraft.gateway.queue.attempt import (
+    EntryProcessor,
+    LargeEntryLimitError,
+    NotDueError,
+    Outcome,
+)
+from mailraft.gateway.queue.attempt_limit import AttemptLimit
 from mailraft.gateway.queue.backlog import EntryBacklog
 from mailraft.gateway.queue.handler import QueuePolicy
 from mailraft.v1.document_pb2 import DueDocument
@@ -40,7 +46,7 @@ POLLS_PER_S_MAX: Final = 20.0  # An idle gateway polls a cluster with many shard
 
 
 class QueueRunner:
-    """The poller and the workers for one kind of entry."""
+    """Polls for the entries of one kind, and starts their attempts."""
 
     def __init__(
         self,
@@ -54,6 +60,7 @@ class QueueRunner:
         self._gate = gate
         self._client, self._kind, self._processor, self._policy = client, kind, processor, policy
         self._waiting = EntryBacklog()
+        self._limit = AttemptLimit(policy)
         self._has_more = False  # Whether due entries were left in the store since the last poll.
         self._timers: dict[EntryRef, asyncio.TimerHandle] = {}
         self._interval_s = policy.poll_interval_s
@@ -69,7 +76,7 @@ class QueueRunner:
         metrics.queue_attempts.labels(kind, "failed")
 
     def start(self) -> None:
-        """Start the poller and the workers."""
+        """Start the poller and the worker."""
         worker = BackgroundTask(
             f"{self._kind} queue worker", self._work, interval_s=0, on_failure=OnFailure.RETRY
         )
@@ -81,8 +88,7 @@ class QueueRunner:
             first_delay_s=0,
             retry_s=self._policy.poll_interval_s,
         )
-        self._tasks = [start_task(worker) for _ in range(self._policy.concurrency)]
-        self._tasks.append(start_task(poller))
+        self._tasks = [start_task(worker), start_task(poller)]
 
     async def stop(self, grace_s: float) -> None:
         """Start no further attempts, and cancel those that do not end within `grace_s` seconds."""
@@ -122,14 +128,30 @@ class QueueRunner:
         return now_ms() + round(LOOKAHEAD_INTERVALS * self._interval_s * 1000)
 
     async def _work(self) -> None:
-        attempt = asyncio.create_task(self._attempt(await self._waiting.get()))
+        """Wait for an entry, and start as many attempts as the limit allows."""
+        await self._limit.wait()
+        ref = await self._waiting.get()
+        await self._limit.wait()  # The limit may have fallen meanwhile.
+        self._start_attempt(ref)
+        while not self._limit.is_reached and not self._waiting.drained.is_set():
+            self._start_attempt(await self._waiting.get())
+
+    def _start_attempt(self, ref: EntryRef) -> None:
+        # An attempt that is interrupted may be repeated, so it outlasts the worker in a shutdown.
+        attempt = asyncio.create_task(self._attempt(ref))
+        self._limit.acquire()
         self._attempts.add(attempt)
-        attempt.add_done_callback(self._attempts.discard)
-        # An attempt that is interrupted may be repeated, so a shutdown lets it finish.
-        await asyncio.sleep(await asyncio.shield(attempt))
+        attempt.add_done_callback(self._end_attempt)
+
+    def _end_attempt(self, attempt: asyncio.Task[float]) -> None:
+        self._attempts.discard(attempt)
+        if not attempt.cancelled() and (pause_s := attempt.result()):
+            asyncio.get_running_loop().call_later(pause_s, self._limit.release)
+        else:
+            self._limit.release()
 
     async def _attempt(self, ref: EntryRef) -> float:
-        """Process one entry, and return how long the worker has to pause."""
+        """Process one entry, and return for how long it still counts against the limit."""
         new_entry = self._new_entries.pop(ref, None)
         try:
             await self._check_restore(ref)
@@ -140,10 +162,17 @@ class QueueRunner:
             # The entry still counts as being processed until this method has returned.
             asyncio.get_running_loop().call_soon(self.offer, ref, error.due_ms)
             return 0.0
+        except LargeEntryLimitError:
+            # Below the lowest limit, there is always capacity for a large entry.
+            self._limit.reset()
+            asyncio.get_running_loop().call_soon(self.offer, ref)
+            return 0.0
         except errors.MailraftError as error:
+            self._limit.reset()
             log.warning("%s: the entry stays queued after a store error: %s", ref.entry_id, error)
             return 0.0
         except Exception:
+            self._limit.reset()
             log.exception("%s: the entry stays queued after an internal error", ref.entry_id)
             return self._policy.service_down_pause_s
         finally:
@@ -151,9 +180,18 @@ class QueueRunner:
         if outcome is None:
             return 0.0
         self._attempt_count += 1
+        self._adapt_limit(outcome)
         if outcome.status == "continued":
             self.offer(ref)
         return self._policy.service_down_pause_s if outcome.is_service_down else 0.0
+
+    def _adapt_limit(self, outcome: Outcome) -> None:
+        if outcome.is_service_down:
+            self._limit.reset()
+        elif outcome.allows_more and not self._waiting.drained.is_set():
+            self._limit.increase()
+        else:
+            self._limit.decrease()
 
     async def _check_restore(self, ref: EntryRef) -> None:
         """Raise RestoreInProgressError during a restore, which may have brought the entry."""

@@ -73,7 +73,7 @@ class WorkQueue:
         self._staging = FairSlots(STAGING_WRITES_MAX, STAGING_WRITES_MAX - 1)
 
     def register(self, kind: str, handler: QueueHandler, policy: QueuePolicy) -> None:
-        """Set the handler for one kind of entry, which gets its own workers. Call before start."""
+        """Set the handler for one kind of entry, which gets its own runner. Call before start."""
         processor = EntryProcessor(self._client, handler, policy, self._metrics, self._log_name)
         self._runners[kind] = QueueRunner(
             self._client, kind, processor, policy, self._metrics, self._gate

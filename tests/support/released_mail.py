@@ -50,6 +50,8 @@ class ReleaseSite:
             "service_down_backoff_max_s": 3_600,
             "takeover_wait_s": 0,
         }
+        if "concurrency" in policy:  # Such a test relies on the order of the attempts.
+            defaults["concurrency_max"] = policy["concurrency"]
         changed = replace(submissions.SUBMISSION_POLICY, **(defaults | policy))
         self.registry = CollectorRegistry()
         relay = SmtpRelay(self.relay.address, verp=verp, **(limits or {}))

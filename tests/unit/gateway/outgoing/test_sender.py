@@ -192,7 +192,7 @@ async def test_one_session_with_a_login_stays_open(monkeypatch: pytest.MonkeyPat
 
 @pytest.mark.parametrize(
     ("settings", "workers"),
-    [({}, [16, 8]), ({"concurrency": 1}, [1, 1]), ({"messages_per_s": 0.2}, [2, 2])],
+    [({}, [16, 8, 64]), ({"concurrency": 1}, [1, 1, 3]), ({"messages_per_s": 0.2}, [2, 2, 2])],
 )
 def test_settings_decide_the_number_of_workers(settings: dict, workers: list[int]) -> None:
     """The defaults are those of version 0.7.0, and a slow relay has little mail claimed for it."""
@@ -200,8 +200,8 @@ def test_settings_decide_the_number_of_workers(settings: dict, workers: list[int
     relay = load_smtp_relay(SmtpRelaySettings(insecure=True, smtp_relay="127.0.0.1:25", **values))
     assert relay == SmtpRelay("127.0.0.1:25", **settings)
     sender = RelaySender(relay, "mx")
-    policies = map(sender.scale_policy, (SUBMISSION_POLICY, QueuePolicy()))
-    assert [each.concurrency for each in policies] == workers
+    submissions, sieve = map(sender.scale_policy, (SUBMISSION_POLICY, QueuePolicy()))
+    assert [submissions.concurrency, sieve.concurrency, submissions.concurrency_max] == workers
 
 
 async def test_quota_pause_doubles_until_a_success(monkeypatch: pytest.MonkeyPatch) -> None:
