@@ -16,8 +16,8 @@ from dataclasses import dataclass, field, fields
 from typing import Final, NamedTuple
 
 from mailraft.client import AsyncClient, DeleteDocument, PutDocument
-from mailraft.v1 import document_pb2
-from mailraft.wire import limits, submissions
+from mailraft.v1 import account_pb2, document_pb2
+from mailraft.wire import limits, submissions, tokens
 from mailraft.wire.documents import QUEUE
 
 PREFIX: Final = QUEUE.prefix
@@ -110,11 +110,33 @@ class NewEntry(NamedTuple):
     """An entry as a gateway has just committed it, with the other documents of that write.
 
     It spares the first attempt its reads. The claim depends on `etag`, so it fails if the entry has
-    been cancelled or claimed meanwhile.
+    been cancelled or claimed meanwhile. `account` is the result of a read before that write.
     """
 
     etag: str
     documents: Mapping[str, PutDocument]
+    account: account_pb2.Account | None = None
+
+    def measure_bytes(self) -> int:
+        """Return the size of the documents and the account."""
+        size_bytes = sum(len(each.content) for each in self.documents.values())
+        return size_bytes + (self.account.ByteSize() if self.account else 0)
+
+    def find_unchanged_account(self, claim_etag: str) -> account_pb2.Account | None:
+        """Return `account` if its only later changes are the write of the entry and its claim.
+
+        Every change of an account takes the next MODSEQ, which the etag of a document contains.
+        """
+        if self.account is None:
+            return None
+        incarnation = tokens.decode_incarnation(self.account.incarnation)
+        modseq = self.account.highest_modseq
+        # The write of a retried request may have been committed before the read.
+        if self.etag != tokens.encode_etag(tokens.StateToken(*incarnation, modseq + 1)):
+            return None
+        if claim_etag != tokens.encode_etag(tokens.StateToken(*incarnation, modseq + 2)):
+            return None
+        return self.account
 
     def get_document(self, name: str) -> document_pb2.Document | None:
         """Return a document as a read would have, or None if the write has not put it."""

@@ -372,11 +372,12 @@ class Submitter:
             else:
                 raise
             response = await counter.commit(access, record, write)
-        self._notify(ref, record.send_at_ms, _describe_new_entry(response, changes))
+        self._notify(ref, record.send_at_ms, _describe_new_entry(access, response, changes))
         return response
 
 
 def _describe_new_entry(
+    access: AccountAccess,
     response: delivery_pb2.AppendMessagesResponse | document_pb2.WriteDocumentsResponse,
     changes: Sequence[DocumentChange],
 ) -> NewEntry | None:
@@ -385,7 +386,7 @@ def _describe_new_entry(
     else:
         etag = response.etag
     puts = {each.name: each for each in changes if isinstance(each, PutDocument)}
-    return NewEntry(etag, puts) if etag else None
+    return NewEntry(etag, puts, access.account) if etag else None
 
 
 async def _write[T: (delivery_pb2.AppendMessagesResponse, document_pb2.WriteDocumentsResponse)](

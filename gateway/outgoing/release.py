@@ -81,9 +81,10 @@ class SubmissionHandler:
 
     async def handle(self, claim: Claim) -> Completion:
         """Send a submission to its pending recipients, and store the status of each."""
-        status = await self._read_status(claim, claim.get_committed(_format_record_name(claim)))
-        if status is None:
+        document = await claim.read_with_payload(_format_record_name(claim))
+        if document is None:
             raise PermanentError("the submission has no record")
+        status = self._decode_status(claim, document)
         pending = status.record.list_pending()
         if not pending:
             return Completion("no recipient was pending")
@@ -126,9 +127,11 @@ class SubmissionHandler:
 
     async def abandon(self, claim: Claim, reason: str) -> str:
         """Fail the recipients that are still pending, and report that to the sender."""
-        status = await self._read_status(claim)
-        if status is None:
+        name = _format_record_name(claim)
+        document = (await claim.documents.read([name])).found.get(name)
+        if document is None:
             return "the mail was not sent"
+        status = self._decode_status(claim, document)
         for each in status.record.recipients:
             if each.state.is_pending:
                 detail = f"the mail has expired in the queue: {each.detail or reason}"
@@ -138,14 +141,7 @@ class SubmissionHandler:
             return "the status was stored"
         return "a report was stored in the INBOX"
 
-    async def _read_status(
-        self, claim: Claim, document: Document | None = None
-    ) -> ReleaseStatus | None:
-        if document is None:
-            name = _format_record_name(claim)
-            document = (await claim.documents.read([name])).found.get(name)
-        if document is None:
-            return None
+    def _decode_status(self, claim: Claim, document: Document) -> ReleaseStatus:
         return ReleaseStatus(claim, decode_record(document), self._policy, self._metrics)
 
 

@@ -97,7 +97,7 @@ class TransmissionCheck:
             if record.expire_at_ms:
                 message.expiry_s = await _compute_expiry_s(claim, record.expire_at_ms)
                 message.check()
-            account = await read_account(claim.client, account_id)
+            account = claim.get_account() or await read_account(claim.client, account_id)
             await self.senders.check_record(account_id, record, account)
             if account is not None:
                 message.refusals = await list_refusals(claim.client, account, record.list_pending())

@@ -180,12 +180,13 @@ class EntryProcessor:
         self, ref: EntryRef, new_entry: NewEntry | None, held: ExitStack
     ) -> Claim | None:
         documents = self._documents.open(ref.account_id, ref.incarnation)
-        if time.monotonic() - self._store_read_s > _STORE_TIME_MAX_AGE_S:
-            new_entry = None  # Only a read shows the store's clock.
-        if new_entry is None:
+        # Only a read shows the store's clock.
+        if new_entry is None or time.monotonic() - self._store_read_s > _STORE_TIME_MAX_AGE_S:
             document = await self._read(documents, ref)
         else:
             document = new_entry.get_document(ref.name)
+        if new_entry is not None and document is not None and document.etag != new_entry.etag:
+            new_entry = None  # Another gateway may have sent the mail to some recipients.
         clock_lead_ms = self._compute_clock_lead_ms()
         if document is None or not document.due_time_ms:  # A rename holds its copies in this way.
             return None

@@ -22,6 +22,7 @@ from mailraft.accounts.queue.entries import (
 )
 from mailraft.accounts.shared_calls import SharedDocuments
 from mailraft.client import Consistency, DocumentChange, PutDocument, errors
+from mailraft.v1.account_pb2 import Account
 from mailraft.v1.document_pb2 import Document
 
 log = logging.getLogger(__name__)
@@ -61,6 +62,7 @@ class Claim:
         self.client = documents.client
         self.ref = ref
         self._new_entry = new_entry
+        self._only_chunk: Document | None = None
         self._clock_lead_ms = clock_lead_ms
         self.is_takeover = bool(entry.claim)
         self.entry = replace(entry, claim=generate_id(), attempts=entry.attempts + 1)
@@ -103,15 +105,30 @@ class Claim:
         if self.read_clock_ms() > self._end_ms - self._duration_ms // _RENEWALS_PER_CLAIM:
             raise ClaimLostError("the claim could not be renewed")
 
-    def get_committed(self, name: str) -> Document | None:
-        """Return a document as it was committed with the entry, if this gateway still knows it."""
+    def get_account(self) -> Account | None:
+        """Return the account as of the claim, or None if that is not known without a read."""
+        if self._new_entry is None:
+            return None
+        return self._new_entry.find_unchanged_account(self._etag)
+
+    async def read_with_payload(self, name: str) -> Document | None:
+        """Return a document that was committed with the entry, and keep a small payload too."""
+        if committed := self._get_committed(name):
+            return committed
+        chunk_name = self.ref.get_chunk_name(0)
+        is_small = self.entry.chunks == 1 and self.entry.size_bytes <= SMALL_PAYLOAD_MAX_BYTES
+        found, _ = await self.documents.read([name, chunk_name] if is_small else [name])
+        self._only_chunk = found.get(chunk_name)
+        return found.get(name)
+
+    def _get_committed(self, name: str) -> Document | None:
         return None if self._new_entry is None else self._new_entry.get_document(name)
 
     async def read_chunks(self) -> AsyncGenerator[bytes]:
         """Yield the payload in chunks of at most 1 MiB."""
         for index in range(self.entry.chunks):
             name = self.ref.get_chunk_name(index)
-            chunk = self.get_committed(name) or await self._read_chunk(name)
+            chunk = self._only_chunk or self._get_committed(name) or await self._read_chunk(name)
             if chunk is None:
                 await self.renew()  # This raises ClaimLostError if the entry was deleted.
                 raise MissingChunkError(f"the document {name} is missing")

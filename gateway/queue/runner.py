@@ -29,6 +29,8 @@ from mailraft.gateway.queue.attempt_limit import AttemptLimit
 from mailraft.gateway.queue.backlog import EntryBacklog
 from mailraft.gateway.queue.handler import QueuePolicy
 from mailraft.v1.document_pb2 import DueDocument
+from mailraft.wire.caches import BudgetedLruCache
+from mailraft.wire.memory import KIB, MIB
 
 log = logging.getLogger(__name__)
 
@@ -37,12 +39,17 @@ PAGE_SIZE: Final = 256
 LISTED_PER_SHARD_MAX: Final = 30_000
 LISTED_PER_S_MAX: Final = 500.0  # A long backlog is listed less often.
 TIMERS_MAX: Final = 10_000
-NEW_ENTRIES_MAX: Final = 128  # The documents of further waiting entries are read again.
-NEW_ENTRY_MAX_BYTES: Final = 64 * 1024
+NEW_ENTRIES_MAX_BYTES: Final = 8 * MIB  # The documents of further waiting entries are read again.
+NEW_ENTRY_MAX_BYTES: Final = 64 * KIB
+NEW_ENTRY_OVERHEAD_BYTES: Final = 4 * KIB  # This is an estimate for the objects of one entry.
 LOOKAHEAD_INTERVALS: Final = 2
 POLL_DEADLINE_S: Final = 3.0
 SHARDS_PER_STEP: Final = 8
 POLLS_PER_S_MAX: Final = 20.0  # An idle gateway polls a cluster with many shards less often.
+
+
+def _estimate_memory(new_entry: NewEntry) -> int:
+    return NEW_ENTRY_OVERHEAD_BYTES + new_entry.measure_bytes()
 
 
 class QueueRunner:
@@ -65,7 +72,9 @@ class QueueRunner:
         self._timers: dict[EntryRef, asyncio.TimerHandle] = {}
         self._interval_s = policy.poll_interval_s
         self._known: set[EntryRef] = set()  # These entries are waiting or being processed.
-        self._new_entries: dict[EntryRef, NewEntry] = {}
+        self._new_entries: BudgetedLruCache[EntryRef, NewEntry] = BudgetedLruCache(
+            "new_queue_entries", NEW_ENTRIES_MAX_BYTES, 1, count_entries=_estimate_memory
+        )
         self._tasks: list[asyncio.Task[None]] = []
         self._attempts: set[asyncio.Task[float]] = set()
         self._attempt_count = 0
@@ -119,8 +128,9 @@ class QueueRunner:
                 self._has_more = True
 
     def _remember(self, ref: EntryRef, new_entry: NewEntry) -> None:
-        size_bytes = sum(len(each.content) for each in new_entry.documents.values())
-        if size_bytes <= NEW_ENTRY_MAX_BYTES and len(self._new_entries) < NEW_ENTRIES_MAX:
+        # An eviction would remove the entry that is needed next.
+        free_bytes = self._new_entries.maxsize - self._new_entries.currsize
+        if _estimate_memory(new_entry) <= min(free_bytes, NEW_ENTRY_MAX_BYTES):
             self._new_entries[ref] = new_entry
 
     def _compute_horizon_ms(self) -> int:

@@ -318,6 +318,6 @@ async def test_send_message(user, attempts):
         await user.service.send(user.name, to=["zoe@remote.test"], text="Hello.")
         assert await attempts.get() == "done"
 
-    batched = "AppendMessages GetAccount GetAccount"
+    batched = "AppendMessages GetAccount"
     tunneled = "GetDocuments WriteDocuments WriteDocuments"
     check_cost(await user.measure(send), Cost(3, batched, tunneled))
