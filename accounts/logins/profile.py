@@ -23,6 +23,7 @@ from mailraft.accounts.submissions.senders import FALLBACK_DOMAIN
 from mailraft.client import AsyncClient, Consistency, errors
 from mailraft.client.paths import SEPARATOR
 from mailraft.common.concurrency import run_concurrently
+from mailraft.v1.account_pb2 import Account
 from mailraft.v1.common_pb2 import Principal
 from mailraft.v1.identity_pb2 import ReceivedShare, User
 from mailraft.wire import share_pointers, target_pointers
@@ -62,11 +63,16 @@ class ProfileReader:
         self._list_backend_addresses = list_backend_addresses
         self._scope = scope
         self._user = User()
+        self._known: Account | None = None
         self._shares_bytes = 0
         self._listed: set[tuple[str, str]] = set()
 
-    async def read(self, account_id: str, incarnation: str) -> User:
-        """Return the profile. Raises MailraftError if the user's groups cannot be read."""
+    async def read(self, account_id: str, incarnation: str, known: Account | None = None) -> User:
+        """Return the profile. Raises MailraftError if the user's groups cannot be read.
+
+        `known` is the user's account, if this request has read it and has not changed it since.
+        """
+        self._known = known
         user = self._user
         user.principal.account_id = account_id
         # On a busy cluster, each call waits in a queue, so independent calls are made together.
@@ -86,7 +92,7 @@ class ProfileReader:
     async def _add_shares(self, account_id: str, incarnation: str) -> None:
         """Add the principal with its groups, and the shares that it has received."""
         user = self._user
-        shares = ShareFinder(self._client).for_user(account_id, incarnation)
+        shares = ShareFinder(self._client).for_user(account_id, incarnation, self._known)
         try:
             owners = await shares.list_owners(exact=True)
         except errors.UnavailableError:
@@ -258,4 +264,5 @@ class ProfileReader:
         async def list_delegates(account_id: str) -> list[str]:
             return [user_id] if account_id == owner_id else []
 
-        return user_id in await self._resolver.find_senders(address, list_delegates)
+        senders = await self._resolver.find_senders(address, list_delegates, known=self._known)
+        return user_id in senders

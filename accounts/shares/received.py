@@ -22,9 +22,17 @@ from mailraft.accounts.shares.pointers import (
     remove_unused_views,
 )
 from mailraft.accounts.shares.policy import SharingPolicy
-from mailraft.accounts.shares.records import SharePointer, ShareView, locate_view, read_records
+from mailraft.accounts.shares.records import (
+    SharePointer,
+    ShareRecords,
+    ShareView,
+    has_records,
+    locate_view,
+    read_records,
+)
 from mailraft.client import AsyncClient, Consistency, errors
 from mailraft.common.concurrency import run_concurrently
+from mailraft.v1.account_pb2 import Account
 from mailraft.v1.common_pb2 import Principal
 from mailraft.wire import tokens
 from mailraft.wire.caches import BudgetedTtlCache
@@ -87,9 +95,14 @@ class ShareFinder:
             return SharingPolicy.from_table(self._policy.table)
         return self._policy
 
-    def for_user(self, account_id: str, incarnation: str) -> UserShares:
-        """Return the shares of one user, without reading them yet."""
-        return UserShares(self, Principal(account_id=account_id, incarnation=incarnation))
+    def for_user(
+        self, account_id: str, incarnation: str, known: Account | None = None
+    ) -> UserShares:
+        """Return the shares of one user, without reading them yet.
+
+        A caller that needs them for only one request may pass the account that it has just read.
+        """
+        return UserShares(self, Principal(account_id=account_id, incarnation=incarnation), known)
 
     def open_access_list(
         self, owner_id: str, incarnation: str, actor: Principal | None = None
@@ -142,7 +155,8 @@ class ShareFinder:
 class UserShares:
     """The groups and the received shares of one user. The methods raise MailraftError."""
 
-    def __init__(self, finder: ShareFinder, user: Principal) -> None:
+    def __init__(self, finder: ShareFinder, user: Principal, known: Account | None = None) -> None:
+        self._may_have_records = known is None or has_records(known)
         self._finder, self._client, self._user = finder, finder.client, user
         self._groups: list[SharePointer] | None = None
 
@@ -238,7 +252,9 @@ class UserShares:
 
     async def _read_own_records(self) -> tuple[list[SharePointer], dict[str, ShareView]]:
         """Return the pointers to owners and the views, and remember the pointers to groups."""
-        records = await read_records(self._own_client, self._user.account_id)
+        records = ShareRecords()
+        if self._may_have_records:
+            records = await read_records(self._own_client, self._user.account_id)
         pointers = records.pointers.values()
         self._groups = [each for each in pointers if names.is_group_account(each.owner_id)]
         return [each for each in pointers if each not in self._groups], records.views

@@ -14,6 +14,7 @@ from urllib.parse import unquote
 
 from mailraft.client import AsyncClient, Consistency, PutDocument
 from mailraft.client.options import ReadArgs
+from mailraft.v1.account_pb2 import Account
 from mailraft.v1.document_pb2 import Document
 from mailraft.wire import limits, share_pointers, tokens
 
@@ -79,6 +80,11 @@ class ShareRecords:
 
     pointers: dict[str, SharePointer] = field(default_factory=dict)
     views: dict[str, ShareView] = field(default_factory=dict)
+
+
+def has_records(account: Account) -> bool:
+    """Return whether an account had any pointers or views when it was read."""
+    return any(f"{each}/".startswith(PREFIX) for each in account.document_collections)
 
 
 async def read_records(

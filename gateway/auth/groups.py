@@ -67,6 +67,11 @@ class GroupSynchronizer:
         self._next_log_s = 0.0
         self._next_sweep_s = time.monotonic() + SWEEP_INTERVAL_S
 
+    @property
+    def is_enabled(self) -> bool:
+        """Whether a back end reports groups, so that `refresh` may change the user's account."""
+        return bool(self._calls)
+
     async def refresh(
         self, account_id: str, incarnation: str, user_name: str = "", backend: str = ""
     ) -> None:

@@ -137,6 +137,13 @@ class AuthenticatedUser(NamedTuple):
         return self.master if self.is_delegated else None
 
 
+class LoginResult(NamedTuple):
+    """A successful login. `account` is the user's account, if the login knows its current state."""
+
+    user: AuthenticatedUser
+    account: account_pb2.Account | None
+
+
 class LoginAttempt(NamedTuple):
     """The record of one login attempt, for the metrics and the logs.
 
@@ -201,6 +208,7 @@ class _Progress:
     master_id: str = ""
     backend: str = ""
     user_name: str = ""  # This is the user's name according to the back end.
+    account: account_pb2.Account | None = None  # The credentials belong to this account.
 
     @property
     def scope(self) -> AccountScope:
@@ -285,9 +293,22 @@ class LoginManager:
 
         A `service` may leave `peer` empty. Accounts outside its scope appear not to exist.
         """
+        return (await self.log_in_with_account(credentials, peer, listener, service)).user
+
+    async def log_in_with_account(
+        self,
+        credentials: LoginCredentials,
+        peer: str,
+        listener: str,
+        service: CallingService | None = None,
+    ) -> LoginResult:
+        """Run `log_in`, and also return the account, so that the caller need not read it again."""
         progress = _Progress(self._split_master_name(credentials), peer, listener, service)
         with as_one_request():
-            return await self._log_in(progress)
+            user = await self._log_in(progress)
+        # A master user has logged in to another account, and groups are stored after the read.
+        is_current = user.master is None and not self.groups.is_enabled
+        return LoginResult(user, progress.account if is_current else None)
 
     async def _log_in(self, progress: _Progress) -> AuthenticatedUser:
         listener = progress.listener
@@ -486,6 +507,7 @@ class LoginManager:
             await self._check_accepted_scope(progress, BackendUser(accepted.name, backend), claimed)
         account = await self._find_accepted_account(progress, backend, accepted, account)
         user = self._admit(account)
+        progress.account = account
         # Without an address, the user of a service cannot be told from a stranger.
         if progress.peer or progress.service is None:
             self._throttle.trust(progress.network, _identify(account))

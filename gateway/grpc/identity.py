@@ -28,6 +28,7 @@ from mailraft.gateway.grpc.login_states import decode_login_state, encode_login_
 from mailraft.gateway.grpc.validation import check_size
 from mailraft.gateway.mailboxes.defaults import DefaultMailboxes
 from mailraft.v1 import identity_pb2 as pb
+from mailraft.v1.account_pb2 import Account
 from mailraft.v1.common_pb2 import Principal
 
 LISTENER: Final = "grpc"
@@ -64,9 +65,11 @@ class IdentityServicer:
         service = CallingService(str(call.caller or "service"), call.scope)
         with as_one_request():
             with _convert_refusals():
-                user = await self._logins.log_in(credentials, peer, LISTENER, service)
+                user, account = await self._logins.log_in_with_account(
+                    credentials, peer, LISTENER, service
+                )
             await self._provide_mailboxes(user)
-            described = await self._describe(user, call, omit_profile=request.omit_profile)
+            described = await self._describe(user, call, account, omit_profile=request.omit_profile)
         is_external = (user.master or user).password_name is None
         return pb.LogInResponse(
             user=described,
@@ -111,7 +114,12 @@ class IdentityServicer:
             await self._default_mailboxes.provide_for_login(user.account_id, user.incarnation)
 
     async def _describe(
-        self, user: AuthenticatedUser, call: GatewayCall, *, omit_profile: bool
+        self,
+        user: AuthenticatedUser,
+        call: GatewayCall,
+        known: Account | None = None,
+        *,
+        omit_profile: bool,
     ) -> pb.User:
         if omit_profile:
             principal = Principal(account_id=user.account_id, incarnation=user.incarnation)
@@ -124,7 +132,7 @@ class IdentityServicer:
             self._logins.list_backend_addresses,
             call.scope,
         )
-        return await reader.read(user.account_id, user.incarnation)
+        return await reader.read(user.account_id, user.incarnation, known)
 
 
 def _parse_name(typed: str) -> str:

@@ -41,9 +41,9 @@ async def read_profile(store, resolver=None):
 def intercept(function, before):
     """Return a function that first awaits `before` with the name that it is asked about."""
 
-    async def call(*arguments):
+    async def call(*arguments, **options):
         await before(next(each for each in arguments if isinstance(each, str)))
-        return await function(*arguments)
+        return await function(*arguments, **options)
 
     return call
 
@@ -122,7 +122,7 @@ async def test_a_timeout_keeps_the_addresses_that_were_checked(store):
             timeouts.append(timeout)
         return timeout
 
-    async def find_senders(address, _list_delegates):
+    async def find_senders(address, _list_delegates, **_options):
         if address == ALIASES[0]:
             timeouts[0].reschedule(0)
             await asyncio.Event().wait()

@@ -263,12 +263,7 @@ SERVICE_CALLS = {
 }
 SERVICE_COSTS = {
     "DeliverToAddresses": Cost(1, "DeliverMessages GetAccount"),
-    "LogIn": Cost(
-        0,
-        "GetAccount GetAccount LookUpName",
-        tunneled="ListDocuments ListDocuments",
-        separate="CheckPassword",
-    ),
+    "LogIn": Cost(0, "GetAccount LookUpName", tunneled="ListDocuments", separate="CheckPassword"),
     "ResolveUser": Cost(
         0, "GetAccount GetAccount GetAccount LookUpName", tunneled="ListDocuments ListDocuments"
     ),

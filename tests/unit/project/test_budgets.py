@@ -17,6 +17,7 @@ from unittest.mock import patch
 import pytest
 
 from api_site import run_api_site
+from background import run_tasks
 from imap_client import ImapTestClient
 from mailraft.accounts.addresses import restore_gate
 from mailraft.accounts.domains import cache
@@ -30,6 +31,8 @@ from mailraft.v1 import (
     blob_pb2_grpc,
     common_pb2,
     delivery_pb2,
+    identity_pb2,
+    identity_pb2_grpc,
     message_service_pb2_grpc,
     query_pb2,
     query_pb2_grpc,
@@ -58,8 +61,12 @@ BUDGETS = {
     "deliver": Cost(900, 2, 1),
     "deliver_over_lmtp": Cost(1_540, 2, 1),
     "store_flag": Cost(1_120, 1, 1),
-    "send": Cost(6_500, 8, 3),
+    "send": Cost(6_200, 7, 3),
+    "send_locally": Cost(7_900, 10, 4),
+    "log_in": Cost(2_400, 6, 0),
 }
+# These are the RPCs on a cluster that is so busy that the table of domains expires during its read.
+BUSY_RPCS = {"send": 10, "send_locally": 15, "log_in": 7}
 GROWTH_MAX = 1.1
 # A budget that is far too high would let the cost creep back.
 SAVING_MAX = 0.8
@@ -70,6 +77,7 @@ PERIOD_MIN_S = 0.045
 PERIOD_MAX_S = 1.1
 
 ACCOUNT = "alice@example.org"
+COLLEAGUE = "carol@example.org"
 MAIL = (
     b"From: alice@example.org\r\nTo: bob@example.net\r\nSubject: Budget\r\n\r\n" + b"Text\r\n" * 600
 )
@@ -85,6 +93,7 @@ class Operations:
     def __init__(self, site, lmtp, imap, message_id):
         channel = site.open_channel(via="router")
         self._blobs = blob_pb2_grpc.BlobServiceStub(channel)
+        self._identity = identity_pb2_grpc.IdentityServiceStub(channel)
         self._messages = message_service_pb2_grpc.MessageServiceStub(channel)
         self._queries = query_pb2_grpc.QueryServiceStub(channel)
         self._submissions = submission_pb2_grpc.SubmissionServiceStub(channel)
@@ -122,7 +131,14 @@ class Operations:
         self._sign = "+" if self._sign == "-" else "-"
         await self._imap.ok(f"STORE 1 {self._sign}FLAGS (\\Seen)")
 
-    async def send(self):
+    async def log_in(self):
+        request = identity_pb2.LogInRequest(name=ACCOUNT, password="secret")
+        assert (await self._identity.LogIn(request)).user.principal.account_id == ACCOUNT
+
+    async def send_locally(self):
+        await self.send(MAIL.replace(b"bob@example.net", COLLEAGUE.encode()))
+
+    async def send(self, raw=MAIL):
         statuses = asyncio.Queue()
         process = EntryProcessor.process
 
@@ -132,7 +148,7 @@ class Operations:
                 statuses.put_nowait(outcome.status)
             return outcome
 
-        request = submission_pb2.SendMessageRequest(account_id=ACCOUNT, raw=MAIL)
+        request = submission_pb2.SendMessageRequest(account_id=ACCOUNT, raw=raw)
         request.request_id = request_ids.next()
         with patch.object(EntryProcessor, "process", record):
             await self._submissions.SendMessage(request)
@@ -162,22 +178,26 @@ async def prepare(directory, name):
     async with run_relay() as relay, run_api_site(directory, gateways=0) as site:
         await site.start_gateway(
             domains=["example.org"],
-            smtp_relay=SmtpRelay(relay.address),
+            smtp_relay=None if name == "send_locally" else SmtpRelay(relay.address),
             lmtp="127.0.0.1:0",
             imap="127.0.0.1:0",
             plain_login=True,
         )
         mail = site.connect()
         await mail.create_account(ACCOUNT)
+        await mail.create_account(COLLEAGUE)
         receipt = await mail.deliver(MAIL, to=[ACCOUNT])
         lmtp = await asyncio.to_thread(smtplib.LMTP, site.addresses["lmtp"], None, "localhost")
         imap = ImapTestClient(*await asyncio.open_connection(*site.addresses["imap"].split(":")))
         try:
-            if name == "store_flag":
+            if name in ("store_flag", "log_in"):
                 await mail.set_password(ACCOUNT, hash_password("secret"))
+            if name == "store_flag":
                 await imap.read_line()
                 await imap.ok(f"LOGIN {ACCOUNT} secret")
                 await imap.ok("SELECT INBOX")
+            if name == "log_in":
+                await run_tasks("name pointers")  # Until then, a login searches all shards.
             if name == "list_threads":
                 deliveries = (mail.deliver(MAIL, to=[ACCOUNT]) for _ in range(LISTED_THREADS))
                 await asyncio.gather(*deliveries)
@@ -217,6 +237,19 @@ def compare_native_core():
     """Replace the fixture that repeats the native core's work in Python, which would be counted."""
 
 
+async def measure_lowest_cost(directory, name, monkeypatch):
+    """Return the lowest counts of several rounds."""
+    # On a slow machine, the cluster map and the time slices would otherwise expire in every round.
+    monkeypatch.setattr(restore_gate, "MAP_MAX_AGE_S", 3_600)
+    monkeypatch.setattr(pacing, "TIME_SLICE_S", 3_600)
+    async with prepare(directory, name) as operations:
+        await measure_round(operations, name)  # This round fills the caches.
+        rounds = [await measure_round(operations, name) for _ in range(ROUNDS)]
+    lowest = Cost(*map(min, zip(*rounds, strict=True)))
+    print(name, lowest, sorted(rounds))
+    return lowest
+
+
 @needs_core
 @pytest.mark.slow
 @pytest.mark.parametrize("name", BUDGETS)
@@ -224,13 +257,15 @@ async def test_an_operation_keeps_to_its_budget(name, tmp_path, monkeypatch):
     """Neither the Python calls, the RPCs nor the log entries have grown by a tenth."""
     # On a slow machine, the table of domains would otherwise expire in every round.
     monkeypatch.setattr(cache, "MAX_AGE_S", 3_600)
-    # So would the cluster map and the time slices.
-    monkeypatch.setattr(restore_gate, "MAP_MAX_AGE_S", 3_600)
-    monkeypatch.setattr(pacing, "TIME_SLICE_S", 3_600)
-    async with prepare(tmp_path, name) as operations:
-        await measure_round(operations, name)  # This round fills the caches.
-        rounds = [await measure_round(operations, name) for _ in range(ROUNDS)]
-    lowest = Cost(*map(min, zip(*rounds, strict=True)))
-    print(name, lowest, sorted(rounds))
+    lowest = await measure_lowest_cost(tmp_path, name, monkeypatch)
     for cost, budget in zip(lowest, BUDGETS[name], strict=True):
         assert SAVING_MAX * budget <= cost <= GROWTH_MAX * budget, f"{name} now costs {lowest}"
+
+
+@needs_core
+@pytest.mark.slow
+@pytest.mark.parametrize("name", BUSY_RPCS)
+async def test_a_busy_cluster_adds_few_calls(name, tmp_path, monkeypatch):
+    """An operation does not read the table of domains again each time that it uses it."""
+    monkeypatch.setattr(cache, "MAX_AGE_S", 0)
+    assert (await measure_lowest_cost(tmp_path, name, monkeypatch)).rpcs == BUSY_RPCS[name]

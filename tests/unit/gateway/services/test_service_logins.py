@@ -20,6 +20,7 @@ from mailraft.gateway.auth.authenticator import (
     BackendUnavailableError,
     Refusal,
     SecretKind,
+    UserGroups,
 )
 from mailraft.gateway.auth.logins import LoginOptions
 from mailraft.v1 import account_pb2, account_pb2_grpc, login_pb2
@@ -202,6 +203,30 @@ async def test_a_user_has_groups_shares_and_sender_addresses(site, admin, connec
     assert not alone.principal.groups
     member = await connect_service(accounts=[ANNA, HELP], permissions=["login"]).resolve_user(ANNA)
     assert member.principal == user.principal
+
+
+async def test_a_login_has_the_profile_of_the_account_that_it_opens(site, admin):
+    """Ben has no shares, which must not hide those of the user as whom he logs in."""
+    await accounts.create_team(AdminContext.for_operator(admin), HELP, [ANNA])
+    await site.start_gateway(logins=LoginOptions(master_users=[BEN]))
+    await admin.change_password(ANNA, PASSWORD)
+    await admin.change_password(BEN, PASSWORD)
+    for name in (ANNA, f"{ANNA}*{BEN}"):
+        user = (await admin.log_in(name, PASSWORD)).user
+        assert [each.account_id for each in user.shares] == [HELP]
+        assert [each.email for each in user.sender_addresses] == [ANNA, HELP]
+    assert not (await admin.log_in(BEN, PASSWORD)).user.shares
+
+
+async def test_a_login_has_the_groups_that_it_has_just_stored(site, admin):
+    """The account had no memberships when the login read it."""
+    await groups.create_group(AdminContext.for_operator(admin), "staff@example.org", external=True)
+    backend = NamingBackend()
+    backend.knows_groups = True
+    backend.list_groups = AsyncMock(return_value=UserGroups(ANNA, ["staff@example.org"]))
+    await site.start_gateway(logins=LoginOptions([backend]))
+    user = (await admin.log_in(ANNA, f"is:{ANNA}")).user
+    assert [each.name for each in user.principal.groups] == ["staff@example.org"]
 
 
 async def test_a_login_without_the_profile_returns_only_the_principal(site, admin):
