@@ -27,6 +27,7 @@ class ReceivedHeader:
         head = b"\n" + SpooledMessage([data]).read(0, HEADER_MAX_BYTES)
         end = _HEADER_END.search(head)
         self._text = head[: end.end()] if end else head
+        self._is_truncated = end is None and len(data) > HEADER_MAX_BYTES
         self._folded = self._text.lower()
         self._received = self._find_field(b"\nreceived:")
         self.message_id = self._find_field(b"\nmessage-id:").decode(errors="replace")
@@ -34,6 +35,11 @@ class ReceivedHeader:
     def may_be_report(self, *, has_null_sender: bool) -> bool:
         """Return whether the message has to be parsed to rule out a bounce or a complaint."""
         return classify_sender(self._folded, has_null_sender=has_null_sender) is not None
+
+    def may_have_field(self, name: bytes) -> bool:
+        """Return False if the header certainly has no field with a name, given in lower case."""
+        # Parsers disagree on bare carriage returns, and on white space before the colon.
+        return self._is_truncated or b"\n" + name in self._folded or b"\r" + name in self._folded
 
     def find_queue_id(self) -> str:
         """Return the MTA's queue id from the topmost Received field, or "" if it has none."""

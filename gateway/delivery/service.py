@@ -21,6 +21,7 @@ from mailraft.gateway.common.spool import SpoolBudget, SpoolExtent
 from mailraft.gateway.common.trace_fields import format_trace_fields
 from mailraft.gateway.delivery.bounces import BounceMatcher
 from mailraft.gateway.delivery.call_groups import CallGroups
+from mailraft.gateway.delivery.copy_fields import CopyFields
 from mailraft.gateway.delivery.envelope import EnvelopePath
 from mailraft.gateway.delivery.forwarding import AliasForwarder
 from mailraft.gateway.delivery.header import ReceivedHeader
@@ -189,6 +190,7 @@ class LocalDelivery:
         recipients = envelope.recipients
         logged = envelope.describe(header, len(data))
         addresses = [each.path.address for each in recipients if not each.refusal]
+        # Forwards and notifications get these fields, and each stored copy gets its own.
         fields = format_trace_fields(envelope.sender, addresses)
         size_bytes = len(fields) + len(data)
         if size_bytes > limits.UPLOAD_MAX_BYTES:
@@ -211,7 +213,9 @@ class LocalDelivery:
             report_failure, discarded = await self._apply_report(envelope, data)
         for target in discarded:
             local.pop(target, None)
-        results = await self._deliverer.deliver(messages, local, shared, originals)
+        copy_fields = CopyFields(envelope.sender, header, self._addresses.table, len(addresses))
+        copies = _build_copies(messages, recipients, copy_fields)
+        results = await self._deliverer.deliver(copies, local, shared, originals)
         results.update(dict.fromkeys(discarded, Disposition("discarded")))
         outcomes: list[AddressOutcome | None] = []
         pacer = Pacer()
@@ -342,6 +346,35 @@ class LocalDelivery:
             await self._notifier.notify(message, envelope.envelope_id, recipient.path, local)
         except errors.MailraftError as error:
             outcome.record_failure(error_to_reply(error))
+
+
+def _build_copies(
+    messages: Mapping[str, ReceivedMessage],
+    recipients: Sequence[ResolvedRecipient],
+    copy_fields: CopyFields,
+) -> dict[DeliveryTarget, ReceivedMessage]:
+    """Return the message for each destination, which names the first recipient that leads to it.
+
+    `messages` holds the message under the request id of each address extension. Destinations with
+    the same extension and the same fields get the same object.
+    """
+    variants: dict[tuple[str, bytes], ReceivedMessage] = {}
+    copies: dict[DeliveryTarget, ReceivedMessage] = {}
+    for recipient in recipients:
+        for target in recipient.destinations:
+            if target in copies:
+                continue
+            fields = copy_fields.format(recipient.path, target.account_id)
+            key = (target.mailbox, fields)
+            if key not in variants:
+                common = messages[target.mailbox]
+                variant = common.replace_trace_fields(fields)
+                # These fields are no reason to refuse a message that is within the limit.
+                variants[key] = (
+                    variant if len(variant.content) <= limits.UPLOAD_MAX_BYTES else common
+                )
+            copies[target] = variants[key]
+    return copies
 
 
 async def _derive_request_ids(

@@ -2,7 +2,7 @@
 
 An MTA that has lost the reply sends the message again, possibly to another gateway and with fewer
 recipients. The request id therefore depends only on the sender, the received bytes and the address
-extension. It does not depend on the recipients or on the Delivered-To field.
+extension. It does not depend on the recipients or on the trace fields that name them.
 """
 
 from __future__ import annotations
@@ -81,16 +81,17 @@ class Deliverer:
 
     async def deliver(
         self,
-        messages: Mapping[str, ReceivedMessage],
+        messages: Mapping[DeliveryTarget, ReceivedMessage],
         recipients: Mapping[DeliveryTarget, LocalRecipient],
         shared: Container[DeliveryTarget],
         originals: Mapping[DeliveryTarget, str],
     ) -> dict[DeliveryTarget, DeliveryResult]:
         """Deliver a message, and return the result for each destination.
 
-        `messages` holds the message under the request id of each address extension. Each account
-        must still have the incarnation that `recipients` records. `shared` holds the destinations
-        whose reply also covers other destinations, and `originals` their ORCPT parameters.
+        `messages` holds the copy of each destination, under the request id of its address
+        extension. Each account must still have the incarnation that `recipients` records. `shared`
+        holds the destinations whose reply also covers other destinations, and `originals` their
+        ORCPT parameters.
         """
         by_extension: defaultdict[str, dict[str, LocalRecipient]] = defaultdict(dict)
         for destination, recipient in recipients.items():
@@ -98,23 +99,24 @@ class Deliverer:
         addresses = RecipientAddresses(self._resolver, originals)
         results: dict[DeliveryTarget, DeliveryResult] = {}
         for extension, accounts in by_extension.items():
-            delivery = _Delivery(self, messages[extension], extension, accounts, shared, addresses)
+            copies = {each: messages[DeliveryTarget(each, extension)] for each in accounts}
+            delivery = _Delivery(self, copies, extension, accounts, shared, addresses)
             outcomes = dict(await delivery.run())
-            floors = await self._group_by_floor(messages[extension].request_id, outcomes)
+            floors = await self._group_by_floor(copies, outcomes)
             for floor_ms, account_ids in floors.items():
                 # The MTA would retry with the same id until it bounces the message. A possible
                 # duplicate is better, and this id is again the same in every retry.
-                message = copy.copy(messages[extension])
-                message.request_id = floor_ms.to_bytes(6) + message.request_id[6:]
+                redated = {each: _redate(each, floor_ms) for each in set(copies.values())}
+                retried = {each: redated[copies[each]] for each in account_ids}
                 rejected = {each: accounts[each] for each in account_ids}
-                retry = _Delivery(self, message, extension, rejected, shared, addresses)
+                retry = _Delivery(self, retried, extension, rejected, shared, addresses)
                 outcomes.update(await retry.run())
             for account_id, result in outcomes.items():
                 results[DeliveryTarget(account_id, extension)] = result
         return results
 
     async def _group_by_floor(
-        self, request_id: bytes, results: Mapping[str, DeliveryResult]
+        self, messages: Mapping[str, ReceivedMessage], results: Mapping[str, DeliveryResult]
     ) -> dict[int, list[str]]:
         """Group the accounts of rewound shards by the earliest request time that these accept."""
         groups: dict[int, list[str]] = {}
@@ -122,11 +124,18 @@ class Deliverer:
             if not isinstance(result, errors.RequestIdTooOldError):
                 continue
             try:  # The result of a recipient has no metadata, but the error of this call has.
-                await require_uncommitted(self.client, account_id, request_id)
+                await require_uncommitted(self.client, account_id, messages[account_id].request_id)
             except errors.MailraftError as error:
                 if "floor_ms" in error.metadata:
                     groups.setdefault(int(error.metadata["floor_ms"]), []).append(account_id)
         return groups
+
+
+def _redate(message: ReceivedMessage, time_ms: int) -> ReceivedMessage:
+    """Return a message whose request id has another time."""
+    redated = copy.copy(message)
+    redated.request_id = time_ms.to_bytes(6) + message.request_id[6:]
+    return redated
 
 
 async def identify_message(
@@ -154,12 +163,15 @@ def _sha256(message: SpooledMessage) -> bytes:
 
 
 class _Delivery:
-    """The delivery of one message under one request id, to the accounts in `recipients`."""
+    """The delivery of one message under one request id, to the accounts in `recipients`.
+
+    `messages` holds the copy of each account. Accounts that have the same object can share a call.
+    """
 
     def __init__(
         self,
         deliverer: Deliverer,
-        message: ReceivedMessage,
+        messages: Mapping[str, ReceivedMessage],
         extension: str,
         recipients: dict[str, LocalRecipient],
         shared: Container[DeliveryTarget],
@@ -168,9 +180,10 @@ class _Delivery:
         self._addresses, self._default_mailboxes = addresses, deliverer.default_mailboxes
         self._grace, self._commits = deliverer.grace, deliverer.commits
         self._client, self._budget = deliverer.client, deliverer.budget
-        self._filter, self._message = deliverer.mail_filter, message
+        self._filter = deliverer.mail_filter
+        self._messages = messages
         self._extension, self._recipients, self._shared = extension, recipients, shared
-        # These recipients share a call. Those that are filtered then complete with their receipt.
+        # These recipients share calls. Those that are filtered then complete with their receipt.
         self._inline: list[Recipient] = []
         self._filtered: dict[str, FilteredDelivery] = {}
         self._receipts: dict[str, RecipientReceipt] = {}
@@ -181,9 +194,8 @@ class _Delivery:
     async def run(self) -> Mapping[str, DeliveryResult]:
         """Deliver the message, and return the results by account id."""
         await self._for_each(self._recipients, self._start)
-        step = limits.RECIPIENTS_PER_DELIVERY_MAX  # Aliases may exceed the limit of one call.
-        for start in range(0, len(self._inline), step):
-            await self._commit_inline(self._inline[start : start + step])
+        calls = self._group_inline()
+        await self._for_each(calls, lambda first_id: self._commit_inline(calls[first_id]))
         await self._for_each(self._filtered, self._complete_filtered)
         full = [
             account_id
@@ -200,6 +212,18 @@ class _Delivery:
         ]
         await self._for_each(retried, self._repeat_outcome)
         return self._results
+
+    def _group_inline(self) -> dict[str, list[Recipient]]:
+        """Return the recipients of each call, under the account id of the first one."""
+        by_message: dict[ReceivedMessage, list[Recipient]] = {}
+        for each in self._inline:
+            by_message.setdefault(self._messages[each.account_id], []).append(each)
+        step = limits.RECIPIENTS_PER_DELIVERY_MAX  # Aliases may exceed the limit of one call.
+        return {
+            recipients[start].account_id: recipients[start : start + step]
+            for recipients in by_message.values()
+            for start in range(0, len(recipients), step)
+        }
 
     async def _for_each(
         self, account_ids: Collection[str], step: Callable[[str], Awaitable[None]]
@@ -225,17 +249,19 @@ class _Delivery:
             for _ in range(min(len(account_ids), CONCURRENT_RECIPIENTS_MAX)):
                 group.create_task(work())
 
-    async def _start(self, account_id: str) -> None:
+    def _check_start_deadline(self) -> None:
         if time.monotonic() > self._start_deadline_s:
             raise errors.DeadlineExceededError("the other recipients have taken too long")
+
+    async def _start(self, account_id: str) -> None:
+        self._check_start_deadline()
+        message = self._messages[account_id]
         local = self._recipients[account_id]
         if not local.account.incarnation:  # Only a login back end knows this user so far.
             account = await provide_account(self._client, account_id, self._addresses.table)
             local = self._recipients[account_id] = local._replace(account=account)
-        is_filtered = self._filter is not None and self._filter.applies_to(
-            local.account, self._message
-        )
-        is_small = len(self._message.content) <= limits.UPLOAD_ABOVE_BYTES
+        is_filtered = self._filter is not None and self._filter.applies_to(local.account, message)
+        is_small = len(message.content) <= limits.UPLOAD_ABOVE_BYTES
         # Scripts and uploads have effects before the write that checks the precondition.
         if local.precondition is not None and (is_filtered or not is_small):
             raise UnconfirmedRecipientError
@@ -246,7 +272,7 @@ class _Delivery:
             target = DeliveryTarget(account_id, self._extension)
             local = await self._addresses.apply_original(target, local)
             filtered = self._filter.begin(
-                self._message,
+                message,
                 FilterRecipient(local, mailbox, target in self._shared),
                 UserAddresses(self._addresses, local, self._extension),
                 self._grace,
@@ -271,7 +297,8 @@ class _Delivery:
             await self._upload_and_commit(recipient)
 
     async def _upload_and_commit(self, recipient: Recipient) -> None:
-        account_id, message = recipient.account_id, self._message
+        account_id = recipient.account_id
+        message = self._messages[account_id]
         client = self._client.for_incarnation(account_id, recipient.incarnation)
         await require_uncommitted(client, account_id, message.request_id)
         async with self._budget.slots.hold_upload(account_id):
@@ -282,7 +309,8 @@ class _Delivery:
 
     async def _append_with_grace(self, account_id: str) -> None:
         """Store a message that did not fit. The faster DeliverMessages RPC grants no grace."""
-        account, message = self._recipients[account_id].account, self._message
+        account = self._recipients[account_id].account
+        message = self._messages[account_id]
         grace_bytes = self._grace.grant(account, len(message.content))
         if not grace_bytes:
             return
@@ -311,19 +339,22 @@ class _Delivery:
         self._results[account_id] = Disposition("delivered", (mailbox.path,))
 
     async def _commit_inline(self, recipients: Sequence[Recipient]) -> None:
-        slot = self._budget.slots.hold_write(recipients[0].account_id)
+        first_id = recipients[0].account_id
         try:
-            async with self._commits.join(), slot:
-                await self._commit(bytes(self._message.content), recipients)
-        except errors.OverloadedError as error:
+            if first_id != self._inline[0].account_id:  # Every attempt makes at least one call.
+                self._check_start_deadline()
+            async with self._commits.join(), self._budget.slots.hold_write(first_id):
+                await self._commit(bytes(self._messages[first_id].content), recipients)
+        except errors.MailraftError as error:
             self._record_receipts([RecipientReceipt(each.account_id, error) for each in recipients])
 
     async def _commit(self, raw: bytes, recipients: Sequence[Recipient]) -> None:
         is_cached = all(each.precondition is not None for each in recipients)
         deadline_s = CACHED_DEADLINE_S if is_cached else DEADLINE_S
+        request_id = self._messages[recipients[0].account_id].request_id
         try:
             receipt = await self._client.deliver(
-                raw, recipients, request_id=self._message.request_id, deadline_s=deadline_s
+                raw, recipients, request_id=request_id, deadline_s=deadline_s
             )
             receipts = receipt.recipients
         except errors.MailraftError as error:
@@ -354,5 +385,6 @@ class _Delivery:
         self._results[account_id] = await self._filtered[account_id].complete(receipt)
 
     async def _repeat_outcome(self, account_id: str) -> None:
-        reason = await find_rejection(self._client, account_id, self._message.request_id)
+        request_id = self._messages[account_id].request_id
+        reason = await find_rejection(self._client, account_id, request_id)
         self._results[account_id] = DUPLICATE if reason is None else Rejection(reason)

@@ -3,7 +3,7 @@
 Postfix replaces an alias by its targets before it delivers over LMTP, and passes the address that
 the message was sent to in the ORCPT parameter (RFC 3461 section 4.2).
 
-Postfix can also pass that address in X-Original-To, but only with one recipient per transaction,
+Postfix itself can add that address in X-Original-To, but only with one recipient per transaction,
 and a message for two aliases would then be stored twice.
 """
 

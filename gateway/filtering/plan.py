@@ -35,7 +35,16 @@ class ReceivedMessage:
     ) -> None:
         self.sender, self.trace_fields, self.request_id = sender, trace_fields, request_id
         self.queue_id = queue_id
+        self._data = data
         self.content = SpooledMessage([trace_fields, data])
+
+    def replace_trace_fields(self, trace_fields: bytes) -> ReceivedMessage:
+        """Return the message with other trace fields, and the same request id."""
+        if trace_fields == self.trace_fields:
+            return self
+        return ReceivedMessage(
+            self.sender, trace_fields, self._data, self.request_id, self.queue_id
+        )
 
     @cached_property
     def views(self) -> MessageViews:

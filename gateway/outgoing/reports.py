@@ -13,8 +13,8 @@ from mailraft.mime.raw_fields import locate_fields
 from mailraft.wire.addresses import MailAddress
 
 RETURNED_HEADER_MAX_BYTES: Final = 32 * 1024
-# Delivered-To would disclose the account behind an alias.
-_PRIVATE_FIELDS: Final = (b"return-path", b"delivered-to", b"bcc")
+# Delivered-To and X-Original-To would disclose the account behind an alias.
+_PRIVATE_FIELDS: Final = (b"return-path", b"delivered-to", b"x-original-to", b"bcc")
 
 
 def format_author(policy: OutgoingPolicy, user: str) -> bytes:

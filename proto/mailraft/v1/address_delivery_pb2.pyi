@@ -68,8 +68,8 @@ class DeliverToAddressesRequest(_message.Message):
     reply is sent.
     """
     raw: _builtins.bytes
-    """The message (RFC 5322). Return-Path is prepended, and Delivered-To if there is one recipient.
-    The limit is 50 MiB with those fields.
+    """The message (RFC 5322). Return-Path is prepended, and Delivered-To unless a copy is for the
+    account's own address and there are other recipients. The limit is 50 MiB with those fields.
     """
     @_builtins.property
     def recipients(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:

@@ -84,6 +84,24 @@ async def test_envelope_names_the_alias(store: AsyncClient, site: Site) -> None:
     assert await user.count_messages() == {**dict.fromkeys(expected, 1), user.name: 2}
 
 
+async def test_each_copy_names_its_address(store: AsyncClient, site: Site) -> None:
+    """The copies of one transaction show the alias with its detail, and no other recipient."""
+    desk, other = await User.create(store), await User.create(store)
+    await store.set_alias("help@example.org", [desk.name])
+    addresses = ["help+43@example.org", "help+44@example.org"]
+
+    def submit() -> None:
+        with smtplib.SMTP("127.0.0.1", site.postfix.smtp_port, "client", 30) as smtp:
+            smtp.sendmail(SENDER, [*addresses, other.address], b"Subject: hello\r\n\r\ntext\r\n")
+
+    await asyncio.to_thread(submit)
+    await site.postfix.wait_for_empty_queue()
+    copies = [email.message_from_bytes(each) for each in await desk.fetch()]
+    assert sorted(each["X-Original-To"] for each in copies) == addresses
+    [plain] = await other.fetch()
+    assert b"help" not in plain
+
+
 async def test_vacation_answers_an_own_alias(store: AsyncClient, site: Site) -> None:
     """Mail to the user's alias is answered in its name, and mail to a list or catch-all is not."""
     user = await User.create(store, 'require "vacation"; vacation "away";')

@@ -81,9 +81,11 @@ async def send_pipelined(port: int, *lines: bytes) -> list[bytes]:
 
 @pytest.mark.slow
 async def test_a_message_is_stored_unchanged(mail: AsyncClient, port: int) -> None:
-    """A delivered message is stored as it was sent, including leading dots, after a Return-Path."""
+    """A delivered message is stored as it was sent, including leading dots, after its envelope."""
     assert await send(port, ["alice@example.org", "bob"], MESSAGE) == {}
-    assert await fetch_messages(mail, "alice") == [RETURN_PATH + MESSAGE]
+    # Without local domains, the name of the account does not tell the domain of the address.
+    delivered_to = b"Delivered-To: alice@example.org\r\n"
+    assert await fetch_messages(mail, "alice") == [RETURN_PATH + delivered_to + MESSAGE]
     assert await fetch_messages(mail, "bob") == [RETURN_PATH + MESSAGE]
 
 

@@ -83,7 +83,7 @@ def make_received_field() -> bytes:
 
 
 async def test_the_envelope_is_prepended(store: AsyncClient) -> None:
-    """LMTP prepends Return-Path, and Delivered-To only if there is a single recipient.
+    """LMTP prepends Return-Path, and Delivered-To if there is a single recipient.
 
     A Return-Path that the sender supplied does not replace the envelope's.
     """

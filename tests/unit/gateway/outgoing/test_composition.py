@@ -173,7 +173,9 @@ def test_redirect_envelope_sender(setting: str, expected: str) -> None:
 
 def test_rejection_is_a_disposition_notification() -> None:
     """RFC 5429 section 2.2.1 requires a failure MDN, and none for the null sender."""
-    incoming = build_incoming("Delivered-To: secret@example.org\r\n")
+    incoming = build_incoming(
+        "Delivered-To: secret@example.org\r\nX-Original-To: secret@example.org\r\n"
+    )
     mail = compose_rejection(Reject("Nö."), incoming, POLICY)
     text, disposition, header = parse(mail).iter_parts()
     assert (mail.sender, mail.recipient) == ("", "bob@example.net")
