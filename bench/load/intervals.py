@@ -7,13 +7,18 @@ so only intervals that follow each other closely can be compared.
 from __future__ import annotations
 
 import asyncio
+import math
 import time
 from dataclasses import dataclass, field
 
 from mailraft.cluster.loadtest.generator import LoadGenerator
 from mailraft.cluster.loadtest.statistics import RequestSample
 from mailraft.cluster.loadtest.workload import MailWorkload
+from mailraft.wire.fairness.fair_queue import OVERLOADED_S
 from mailraft.wire.grpc_wakeups import wakeup_socket
+
+# A server notices a missed deadline a little later than its caller.
+RECOVERY_S = OVERLOADED_S + 0.5
 
 
 @dataclass(slots=True)
@@ -43,6 +48,11 @@ class IntervalLoad:
     def __init__(self, workload: MailWorkload) -> None:
         self._workload = workload
         self._generator = LoadGenerator(workload)
+        self._last_failure_s = -math.inf
+
+    async def wait_for_recovery(self) -> None:
+        """Wait until the servers no longer refuse calls early because of an earlier overload."""
+        await asyncio.sleep(max(self._last_failure_s + RECOVERY_S - time.monotonic(), 0))
 
     async def keep_busy(
         self, users: int, *, deadline_s: float, settling_s: float, seconds: float
@@ -80,5 +90,7 @@ class IntervalLoad:
         if interval.is_running():
             interval.sent += 1
         sample = await self._generator.make_request(due_s)
+        if sample.failure_reason:
+            self._last_failure_s = time.monotonic()
         if interval.is_running():
             interval.samples.append(sample)

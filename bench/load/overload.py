@@ -168,6 +168,7 @@ class OverloadSeries:
         return steps
 
     async def _measure_capacity(self) -> float:
+        await self._load.wait_for_recovery()
         interval = await self._load.keep_busy(
             CAPACITY_USERS,
             deadline_s=CAPACITY_DEADLINE_S,

@@ -1,8 +1,9 @@
 """Times the calls of a quiet user beside each busy one, relative to a machine that is merely busy.
 
-The only node runs on one core, and the router, the gateway and both users on another. In the
-control, a program that makes no calls keeps each core busy. Each round starts a new cluster. The
-exit status is 1 if a median exceeds RATIO_MAX times that of the control, or if a quiet call fails.
+The only node runs on one core, and the router, the gateway and both users on another, except for
+the busy users in SEPARATE_CALLERS. In the control, a program that makes no calls keeps both cores
+busy. Each round starts a new cluster. The exit status is 1 if a median exceeds RATIO_MAX times that
+of the control, or if a quiet call fails.
 """
 
 from __future__ import annotations
@@ -40,6 +41,8 @@ RECIPIENT = "recipient"
 INBOX_SIZES = {QUIET: 50, RECIPIENT: 1, BUSY: 1_000, **dict.fromkeys(CROWD, 50)}
 PAUSE_S = 0.03  # On average, the quiet user waits for this long between two calls.
 WARM_UP_S = 0.5
+# Together with the router, such a caller fills a core, and the quiet user would only wait for that.
+SEPARATE_CALLERS = frozenset({"grpc-expiring"})
 _PROCESSES = multiprocessing.get_context("spawn")  # gRPC does not survive a fork.
 
 
@@ -141,12 +144,22 @@ async def _measure_control(
         return await _measure_medians_s(calls, 2 * seconds)
 
 
+def choose_caller_core(name: str, cores: Sequence[int]) -> int:
+    """Return the core of a busy user. The node has the first of the cores, and the router the next.
+
+    A separate caller gets a third core, or that of the node on a machine with only two.
+    """
+    if name not in SEPARATE_CALLERS:
+        return cores[:2][-1]
+    return cores[2] if len(cores) > 2 else cores[0]
+
+
 async def _measure_beside(
-    name: str, access: ClusterAccess, calls: Mapping[str, Call], seconds: float
+    name: str, core: int, access: ClusterAccess, calls: Mapping[str, Call], seconds: float
 ) -> tuple[dict[str, float], float]:
     """Return the medians of the quiet user, and the rate of the busy one's successful calls."""
     successes = _PROCESSES.Value("q", 0, lock=False)
-    with _run_process(partial(run_workload, name, access, successes)) as process:
+    with _run_process(partial(run_workload, name, core, access, successes)) as process:
         async with asyncio.timeout(callers.DEADLINE_S):
             while process.is_alive() and not successes.value:
                 await _measure_medians_s(calls, PAUSE_S)
@@ -169,13 +182,14 @@ class NeighbourResults:
 
     async def add_round(self, names: Sequence[str], cores: Sequence[int], seconds: float) -> None:
         """Measure the control and some workloads on a new cluster."""
-        async with _run_cluster(cores) as access, AsyncExitStack() as stack:
+        async with _run_cluster(cores[:2]) as access, AsyncExitStack() as stack:
             calls = await _open_quiet_calls(access, stack)
-            control_s = await _measure_control(calls, cores, seconds)
+            control_s = await _measure_control(calls, cores[:2], seconds)
             for kind, median_s in control_s.items():
                 self.control_ms[kind].append(1000 * median_s)
             for name in names:
-                medians_s, rate = await _measure_beside(name, access, calls, seconds)
+                core = choose_caller_core(name, cores)
+                medians_s, rate = await _measure_beside(name, core, access, calls, seconds)
                 self.busy_rates[name].append(rate)
                 for kind, median_s in medians_s.items():
                     self.ratios[name, kind].append(median_s / control_s[kind])
@@ -209,7 +223,7 @@ def main(arguments: Sequence[str]) -> int:
         parser.error(f"--rows must be a comma-separated list of: {', '.join(WORKLOADS)}")
     if not options.slice > 0:
         parser.error("--slice must be positive")
-    cores = sorted(os.sched_getaffinity(0))[:2]
+    cores = sorted(os.sched_getaffinity(0))
     results = NeighbourResults()
     for _ in range(1 if options.quick else options.rounds):
         uvloop.run(results.add_round(names, cores, PAUSE_S if options.quick else options.slice))

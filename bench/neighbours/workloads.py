@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import random
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
@@ -14,6 +15,7 @@ import aiohttp
 import grpc
 import uvloop
 
+from bench.harness import pin_process
 from bench.neighbours.callers import (
     DEADLINE_S,
     CallRefusedError,
@@ -96,8 +98,9 @@ WORKLOADS: Mapping[str, Callable[[ClusterAccess], Awaitable[list[Call]]]] = {
 }
 
 
-def run_workload(name: str, access: ClusterAccess, successes: Synchronized[int]) -> None:
-    """Run a workload until the process is killed, and count its successful calls."""
+def run_workload(name: str, core: int, access: ClusterAccess, successes: Synchronized[int]) -> None:
+    """Run a workload on a core until the process is killed, and count its successful calls."""
+    pin_process(os.getpid(), core)
 
     async def repeat(call: Call) -> NoReturn:
         while True:

@@ -24,7 +24,7 @@ PUBLISHED = {
     "imap-idle": PublishedBenchmark("imap-idle", 5),
     "sites": PublishedBenchmark("sites", 3, ("links",)),
     "scale-out": PublishedBenchmark("scale-out", 6),
-    "overload": PublishedBenchmark("overload", 6),
+    "overload": PublishedBenchmark("overload", 7),
     "tradeoffs": PublishedBenchmark("tradeoffs", 7, ("etcd", "links")),
     "imap": PublishedBenchmark("imap --rounds 4", 5, ("dovecot", "pop3", "mbsync", "corpus")),
     "cold": PublishedBenchmark("cold --megabytes 1000", 6, ("seaweedfs", "corpus"), disk_gib=10),

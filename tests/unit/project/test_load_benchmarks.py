@@ -1,4 +1,4 @@
-"""Tests of the verdicts, reports and published sections of the benchmarks load and overload."""
+"""Tests of the verdicts, reports and methods of the benchmarks load, overload and neighbours."""
 
 from __future__ import annotations
 
@@ -11,12 +11,14 @@ from unittest import mock
 
 import pytest
 from bench import figures
-from bench.load import command, events, run
+from bench.load import command, events, overload, run
 from bench.load.events import ClusterEvent
 from bench.load.intervals import IntervalLoad, LoadInterval
 from bench.load.overload import OverloadRound, OverloadSeries, OverloadStep, format_report
 from bench.load.report import RECORDED_REQUESTS, LoadBenchmarkReport
 from bench.load.resources import GENERATOR, ResourceSample
+from bench.neighbours.run import choose_caller_core
+from bench.neighbours.workloads import WORKLOADS
 from bench.publish import pages
 from bench.publish.tables import CONDITIONS_LABEL, RecordedResult
 
@@ -24,6 +26,7 @@ from mailraft.cluster.loadtest.plan import LoadPlan
 from mailraft.cluster.loadtest.result import LoadTestResult
 from mailraft.cluster.loadtest.statistics import RequestSample, SampleBatch
 from mailraft.wire import errors
+from mailraft.wire.fairness.fair_queue import OVERLOADED_S
 from virtual_time import in_virtual_time
 
 
@@ -186,6 +189,47 @@ async def test_a_drifting_core_does_not_decide_the_share() -> None:
     assert second.capacity_per_s < 0.9 * first.capacity_per_s
     assert [first.share, second.share] == pytest.approx([1, 1], abs=0.03)
     assert not step.list_problems()
+
+
+@in_virtual_time
+async def test_the_capacity_is_measured_after_the_refusals_have_ended() -> None:
+    """For some time after an overload, a server also refuses a load that it could serve."""
+    workload = mock.Mock()
+    refuses_until_s = 0.0
+
+    async def read() -> int:
+        nonlocal refuses_until_s
+        await asyncio.sleep(1)
+        if workload.deadline_s == 2:  # This is the offered load, and not that of the capacity.
+            refuses_until_s = time.monotonic() + OVERLOADED_S
+        if time.monotonic() < refuses_until_s:
+            raise errors.OverloadedError
+        return 0
+
+    [step] = await build_series(workload, read).measure([2], rounds=1)
+    assert step.rounds[0].capacity_per_s == overload.CAPACITY_USERS
+
+
+@in_virtual_time
+async def test_no_pause_follows_a_load_without_failures() -> None:
+    """The speed of a core drifts, so the intervals stay as close together as they can."""
+    workload = mock.Mock(plan=LoadPlan(mix={"read": 1}))
+    load = IntervalLoad(workload)
+    with mock.patch.object(asyncio, "sleep", mock.AsyncMock()) as sleep:
+        await load.wait_for_recovery()
+    sleep.assert_awaited_once_with(0)
+
+
+@pytest.mark.parametrize(
+    ("cores", "shared", "separate"), [([4], 4, 4), ([4, 5], 5, 4), ([4, 5, 6, 7], 5, 6)]
+)
+def test_the_expiring_caller_leaves_the_core_of_the_router(
+    cores: list[int], shared: int, separate: int
+) -> None:
+    """It gets a core of its own if there is one, and the other busy users stay where they were."""
+    chosen = {name: choose_caller_core(name, cores) for name in WORKLOADS}
+    assert chosen.pop("grpc-expiring") == separate
+    assert set(chosen.values()) == {shared}
 
 
 @in_virtual_time
