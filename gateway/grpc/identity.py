@@ -9,6 +9,7 @@ from typing import Final
 
 from mailraft.accounts.addresses.resolver import AddressResolver
 from mailraft.accounts.addresses.typed import extract_address
+from mailraft.accounts.domains.cache import as_one_request
 from mailraft.accounts.logins.profile import ProfileReader
 from mailraft.client import AsyncClient, errors
 from mailraft.gateway.auth.authenticator import SecretKind
@@ -27,6 +28,7 @@ from mailraft.gateway.grpc.login_states import decode_login_state, encode_login_
 from mailraft.gateway.grpc.validation import check_size
 from mailraft.gateway.mailboxes.defaults import DefaultMailboxes
 from mailraft.v1 import identity_pb2 as pb
+from mailraft.v1.account_pb2 import Account
 from mailraft.v1.common_pb2 import Principal
 
 LISTENER: Final = "grpc"
@@ -61,12 +63,16 @@ class IdentityServicer:
             raise errors.BadFieldError(fields={"token": problem})
         peer = _parse_client_address(request.client_address)
         service = CallingService(str(call.caller or "service"), call.scope)
-        with _convert_refusals():
-            user = await self._logins.log_in(credentials, peer, LISTENER, service)
-        await self._provide_mailboxes(user)
+        with as_one_request():
+            with _convert_refusals():
+                user, account = await self._logins.log_in_with_account(
+                    credentials, peer, LISTENER, service
+                )
+            await self._provide_mailboxes(user)
+            described = await self._describe(user, call, account, omit_profile=request.omit_profile)
         is_external = (user.master or user).password_name is None
         return pb.LogInResponse(
-            user=await self._describe(user, call, omit_profile=request.omit_profile),
+            user=described,
             password_name=user.password_name or "",
             master_account_id=user.master.account_id if user.master else "",
             login_state=encode_login_state(user),
@@ -81,13 +87,14 @@ class IdentityServicer:
             raise errors.BadFieldError(fields={"name": "must not be empty"})
         name = _parse_name(request.name)
         is_refresh = request.HasField("login_state")
-        with _convert_refusals():
-            if is_refresh:
-                user = await self._refresh(name, decode_login_state(request.login_state), call)
-            else:
-                user = await self._logins.resolve(name, call.scope)
-                await self._provide_mailboxes(user)
-        described = await self._describe(user, call, omit_profile=request.omit_profile)
+        with as_one_request():
+            with _convert_refusals():
+                if is_refresh:
+                    user = await self._refresh(name, decode_login_state(request.login_state), call)
+                else:
+                    user = await self._logins.resolve(name, call.scope)
+                    await self._provide_mailboxes(user)
+            described = await self._describe(user, call, omit_profile=request.omit_profile)
         return pb.ResolveUserResponse(user=described, login_checked=is_refresh)
 
     async def _refresh(
@@ -107,7 +114,12 @@ class IdentityServicer:
             await self._default_mailboxes.provide_for_login(user.account_id, user.incarnation)
 
     async def _describe(
-        self, user: AuthenticatedUser, call: GatewayCall, *, omit_profile: bool
+        self,
+        user: AuthenticatedUser,
+        call: GatewayCall,
+        known: Account | None = None,
+        *,
+        omit_profile: bool,
     ) -> pb.User:
         if omit_profile:
             principal = Principal(account_id=user.account_id, incarnation=user.incarnation)
@@ -120,7 +132,7 @@ class IdentityServicer:
             self._logins.list_backend_addresses,
             call.scope,
         )
-        return await reader.read(user.account_id, user.incarnation)
+        return await reader.read(user.account_id, user.incarnation, known)
 
 
 def _parse_name(typed: str) -> str:

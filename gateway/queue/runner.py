@@ -13,15 +13,24 @@ from contextlib import aclosing, suppress
 from typing import Final
 
 from mailraft.accounts.addresses.restore_gate import RestoreGate, RestoreInProgressError
+from mailraft.accounts.domains.cache import as_one_request
 from mailraft.accounts.queue.entries import PREFIX, EntryRef, NewEntry, list_shards, now_ms
 from mailraft.client import AsyncClient, Consistency, errors
 from mailraft.common.background import BackgroundTask, OnFailure
 from mailraft.common.process_tasks import start_task
 from mailraft.gateway.common.metrics import GatewayMetrics
-from mailraft.gateway.queue.attempt import EntryProcessor, NotDueError
+from mailraft.gateway.queue.attempt import (
+    EntryProcessor,
+    LargeEntryLimitError,
+    NotDueError,
+    Outcome,
+)
+from mailraft.gateway.queue.attempt_limit import AttemptLimit
 from mailraft.gateway.queue.backlog import EntryBacklog
 from mailraft.gateway.queue.handler import QueuePolicy
 from mailraft.v1.document_pb2 import DueDocument
+from mailraft.wire.caches import BudgetedLruCache
+from mailraft.wire.memory import KIB, MIB
 
 log = logging.getLogger(__name__)
 
@@ -30,16 +39,21 @@ PAGE_SIZE: Final = 256
 LISTED_PER_SHARD_MAX: Final = 30_000
 LISTED_PER_S_MAX: Final = 500.0  # A long backlog is listed less often.
 TIMERS_MAX: Final = 10_000
-NEW_ENTRIES_MAX: Final = 128  # The documents of further waiting entries are read again.
-NEW_ENTRY_MAX_BYTES: Final = 64 * 1024
+NEW_ENTRIES_MAX_BYTES: Final = 8 * MIB  # The documents of further waiting entries are read again.
+NEW_ENTRY_MAX_BYTES: Final = 64 * KIB
+NEW_ENTRY_OVERHEAD_BYTES: Final = 4 * KIB  # This is an estimate for the objects of one entry.
 LOOKAHEAD_INTERVALS: Final = 2
 POLL_DEADLINE_S: Final = 3.0
 SHARDS_PER_STEP: Final = 8
 POLLS_PER_S_MAX: Final = 20.0  # An idle gateway polls a cluster with many shards less often.
 
 
+def _estimate_memory(new_entry: NewEntry) -> int:
+    return NEW_ENTRY_OVERHEAD_BYTES + new_entry.measure_bytes()
+
+
 class QueueRunner:
-    """The poller and the workers for one kind of entry."""
+    """Polls for the entries of one kind, and starts their attempts."""
 
     def __init__(
         self,
@@ -53,11 +67,14 @@ class QueueRunner:
         self._gate = gate
         self._client, self._kind, self._processor, self._policy = client, kind, processor, policy
         self._waiting = EntryBacklog()
+        self._limit = AttemptLimit(policy)
         self._has_more = False  # Whether due entries were left in the store since the last poll.
         self._timers: dict[EntryRef, asyncio.TimerHandle] = {}
         self._interval_s = policy.poll_interval_s
         self._known: set[EntryRef] = set()  # These entries are waiting or being processed.
-        self._new_entries: dict[EntryRef, NewEntry] = {}
+        self._new_entries: BudgetedLruCache[EntryRef, NewEntry] = BudgetedLruCache(
+            "new_queue_entries", NEW_ENTRIES_MAX_BYTES, 1, count_entries=_estimate_memory
+        )
         self._tasks: list[asyncio.Task[None]] = []
         self._attempts: set[asyncio.Task[float]] = set()
         self._attempt_count = 0
@@ -68,7 +85,7 @@ class QueueRunner:
         metrics.queue_attempts.labels(kind, "failed")
 
     def start(self) -> None:
-        """Start the poller and the workers."""
+        """Start the poller and the worker."""
         worker = BackgroundTask(
             f"{self._kind} queue worker", self._work, interval_s=0, on_failure=OnFailure.RETRY
         )
@@ -80,8 +97,7 @@ class QueueRunner:
             first_delay_s=0,
             retry_s=self._policy.poll_interval_s,
         )
-        self._tasks = [start_task(worker) for _ in range(self._policy.concurrency)]
-        self._tasks.append(start_task(poller))
+        self._tasks = [start_task(worker), start_task(poller)]
 
     async def stop(self, grace_s: float) -> None:
         """Start no further attempts, and cancel those that do not end within `grace_s` seconds."""
@@ -112,8 +128,9 @@ class QueueRunner:
                 self._has_more = True
 
     def _remember(self, ref: EntryRef, new_entry: NewEntry) -> None:
-        size_bytes = sum(len(each.content) for each in new_entry.documents.values())
-        if size_bytes <= NEW_ENTRY_MAX_BYTES and len(self._new_entries) < NEW_ENTRIES_MAX:
+        # An eviction would remove the entry that is needed next.
+        free_bytes = self._new_entries.maxsize - self._new_entries.currsize
+        if _estimate_memory(new_entry) <= min(free_bytes, NEW_ENTRY_MAX_BYTES):
             self._new_entries[ref] = new_entry
 
     def _compute_horizon_ms(self) -> int:
@@ -121,19 +138,33 @@ class QueueRunner:
         return now_ms() + round(LOOKAHEAD_INTERVALS * self._interval_s * 1000)
 
     async def _work(self) -> None:
-        attempt = asyncio.create_task(self._attempt(await self._waiting.get()))
+        """Wait for an entry, and start as many attempts as the limit allows."""
+        await self._limit.wait()
+        ref = await self._waiting.get()
+        await self._limit.wait()  # The limit may have fallen meanwhile.
+        self._start_attempt(ref)
+        while not self._limit.is_reached and not self._waiting.drained.is_set():
+            self._start_attempt(await self._waiting.get())
+
+    def _start_attempt(self, ref: EntryRef) -> None:
+        # An attempt that is interrupted may be repeated, so it outlasts the worker in a shutdown.
+        attempt = asyncio.create_task(self._attempt(ref))
+        self._limit.acquire()
         self._attempts.add(attempt)
-        attempt.add_done_callback(self._attempts.discard)
-        # An attempt that is interrupted may be repeated, so a shutdown lets it finish.
-        await asyncio.sleep(await asyncio.shield(attempt))
+        attempt.add_done_callback(self._end_attempt)
+
+    def _end_attempt(self, attempt: asyncio.Task[float]) -> None:
+        self._attempts.discard(attempt)
+        if not attempt.cancelled() and (pause_s := attempt.result()):
+            asyncio.get_running_loop().call_later(pause_s, self._limit.release)
+        else:
+            self._limit.release()
 
     async def _attempt(self, ref: EntryRef) -> float:
-        """Process one entry, and return how long the worker has to pause."""
+        """Process one entry, and return for how long it still counts against the limit."""
         new_entry = self._new_entries.pop(ref, None)
         try:
-            if self._gate is not None:
-                await self._gate.check()
-                await self._gate.confirm(ref.account_id)  # A restore may have brought the entry.
+            await self._check_restore(ref)
             outcome = await self._processor.process(ref, new_entry)
         except RestoreInProgressError:
             return 0.0  # The entry is unchanged, so each poll offers it again.
@@ -141,10 +172,17 @@ class QueueRunner:
             # The entry still counts as being processed until this method has returned.
             asyncio.get_running_loop().call_soon(self.offer, ref, error.due_ms)
             return 0.0
+        except LargeEntryLimitError:
+            # Below the lowest limit, there is always capacity for a large entry.
+            self._limit.reset()
+            asyncio.get_running_loop().call_soon(self.offer, ref)
+            return 0.0
         except errors.MailraftError as error:
+            self._limit.reset()
             log.warning("%s: the entry stays queued after a store error: %s", ref.entry_id, error)
             return 0.0
         except Exception:
+            self._limit.reset()
             log.exception("%s: the entry stays queued after an internal error", ref.entry_id)
             return self._policy.service_down_pause_s
         finally:
@@ -152,9 +190,25 @@ class QueueRunner:
         if outcome is None:
             return 0.0
         self._attempt_count += 1
+        self._adapt_limit(outcome)
         if outcome.status == "continued":
             self.offer(ref)
         return self._policy.service_down_pause_s if outcome.is_service_down else 0.0
+
+    def _adapt_limit(self, outcome: Outcome) -> None:
+        if outcome.is_service_down:
+            self._limit.reset()
+        elif outcome.allows_more and not self._waiting.drained.is_set():
+            self._limit.increase()
+        else:
+            self._limit.decrease()
+
+    async def _check_restore(self, ref: EntryRef) -> None:
+        """Raise RestoreInProgressError during a restore, which may have brought the entry."""
+        if self._gate is not None:
+            with as_one_request():
+                await self._gate.check(as_of_request=True)
+                await self._gate.confirm(ref.account_id, as_of_request=True)
 
     async def _run_poll(self) -> bool:
         """Poll all shards, and return whether the next poll must follow at once."""

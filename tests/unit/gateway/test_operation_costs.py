@@ -263,12 +263,7 @@ SERVICE_CALLS = {
 }
 SERVICE_COSTS = {
     "DeliverToAddresses": Cost(1, "DeliverMessages GetAccount"),
-    "LogIn": Cost(
-        0,
-        "GetAccount GetAccount LookUpName",
-        tunneled="ListDocuments ListDocuments",
-        separate="CheckPassword",
-    ),
+    "LogIn": Cost(0, "GetAccount LookUpName", tunneled="ListDocuments", separate="CheckPassword"),
     "ResolveUser": Cost(
         0, "GetAccount GetAccount GetAccount LookUpName", tunneled="ListDocuments ListDocuments"
     ),
@@ -318,6 +313,6 @@ async def test_send_message(user, attempts):
         await user.service.send(user.name, to=["zoe@remote.test"], text="Hello.")
         assert await attempts.get() == "done"
 
-    batched = "AppendMessages GetAccount GetAccount"
+    batched = "AppendMessages GetAccount"
     tunneled = "GetDocuments WriteDocuments WriteDocuments"
     check_cost(await user.measure(send), Cost(3, batched, tunneled))
