@@ -141,15 +141,22 @@ class RoutedCall:
     @property
     def is_movable_read(self) -> bool:
         """Whether the request is a read that another node could serve."""
+        return not self.destination.mutation and self._has_other_server()
+
+    def _has_other_server(self) -> bool:
         destination = self.destination
-        if destination.mutation or destination.target is ReplicaTarget.EXACT:
+        if destination.target is ReplicaTarget.EXACT:
             return False
         return len(self._balancer.table.topology.voters.get(destination.shard, ())) > 1
 
     def needs_silence_probe(self, plan: AttemptPlan) -> bool:
         """Return whether a SilenceProbe would notice a frozen node before the attempt's timeout."""
-        is_any = self.destination.target is ReplicaTarget.ANY
-        return plan.timeout_s > ATTEMPT_TIMEOUT_S and is_any and self.is_movable_read
+        destination = self.destination
+        if plan.timeout_s <= ATTEMPT_TIMEOUT_S or destination.target is not ReplicaTarget.ANY:
+            return False
+        # A server only forwards such a write, and its request ID makes a second attempt safe.
+        is_repeatable = destination.idempotent and not self._stream
+        return (not destination.mutation or is_repeatable) and self._has_other_server()
 
     def avoid_failed_watch(self) -> None:
         """Leave the node at which a watch of the shard has just failed out of the first round."""

@@ -8,6 +8,7 @@ from collections.abc import AsyncIterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AsyncExitStack, aclosing, asynccontextmanager, closing
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 from tests.unit.router.fakes import INSECURE, FakeCluster, FakeNode, fake_cluster, find_method
@@ -46,9 +47,9 @@ class Caller:
         self._threads = threads
         self.balancer = dispatcher.nodes.balancer
 
-    async def read(self, method: ApiMethod, level: int = 0, count: int = 1) -> list[Any]:
-        """Return the response to a read, or the first `count` responses of a stream."""
-        request: Any = method.request()
+    async def read(self, method: ApiMethod, level: int = 0, count: int = 1, **fields) -> list[Any]:
+        """Return the response to a call, or the first `count` responses of a stream."""
+        request: Any = method.request(**fields)
         if hasattr(request, "read_options"):
             request.read_options.consistency = level
         if hasattr(request, "account_id"):
@@ -131,6 +132,20 @@ async def test_every_read_leaves_a_frozen_node(kind: str, level: int, direct: bo
     assert not failed
     # A dispatcher may answer the requests for the cluster map itself.
     assert {each.name for each in READS if each.route is not Route.MAP} <= frozen.calls.keys()
+
+
+@pytest.mark.parametrize("kind", ["asyncio", "blocking"])
+async def test_a_send_leaves_a_frozen_node(kind: str) -> None:
+    """Any node can forward it to a gateway, and the second attempt has the same request ID."""
+    method = find_method("SendMessage")
+    async with fake_cluster(shards=1) as cluster, connect(cluster, kind) as caller:
+        frozen = cluster.nodes[1]
+        freeze(frozen)
+        for number in (2, 3):
+            cluster.nodes[number].hooks[method.name] = AsyncMock(return_value=method.response())
+        await caller.read(method, request_id=b"1" * 16)
+        assert method.name in frozen.calls
+        assert cluster.count_calls(method.name) == 2
 
 
 @pytest.mark.parametrize("kind", ["asyncio", "blocking"])

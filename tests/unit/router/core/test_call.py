@@ -18,6 +18,7 @@ from mailraft.router.core.call import (
 )
 from mailraft.router.core.failures import ConnectFailedError, LostError
 from mailraft.router.core.loads import NodeLoads
+from mailraft.router.core.methods import Duration
 from mailraft.v1 import error_pb2
 from mailraft.wire import errors
 
@@ -247,3 +248,16 @@ def test_a_watch_avoids_the_node_at_which_it_failed() -> None:
         call = fixture.make_call(Destination(1, ReplicaTarget.LEADER), stream=True)
         call.avoid_failed_watch()
         assert next_address(call) == expected
+
+
+@pytest.mark.parametrize(
+    ("idempotent", "stream", "is_probed"),
+    [(True, False, True), (False, False, False), (True, True, False)],
+)
+def test_only_a_repeatable_write_leaves_a_silent_node(idempotent, stream, is_probed) -> None:
+    """Any other write would fail, although its node may still complete it."""
+    forwarded = Destination(
+        1, ReplicaTarget.ANY, Duration.LONG, mutation=True, idempotent=idempotent
+    )
+    call = CallFixture().make_call(forwarded, 60.0, stream=stream)
+    assert call.needs_silence_probe(call.next_step()) == is_probed
