@@ -136,7 +136,8 @@ class AsyncClusterView:
     async def install(self, cluster_map: cluster_pb2.ClusterMap) -> None:
         """Install a cluster map if it is newer, and its leader hints in any case.
 
-        Raises WrongClusterError for a map of another cluster, and ValueError for an invalid map.
+        Raises WrongClusterError for a map of another cluster, unless the last refresh has found it
+        to be the successor of the known one, and ValueError for an invalid map.
         """
         is_successor = self._policy.is_successor(cluster_map)
         addresses = self.balancer.install(cluster_map, is_successor=is_successor)

@@ -421,7 +421,7 @@ class BlockingClusterView:
         return ((EPOCH_KEY, str(topology.epoch)), *callee, *tracing.build_metadata())
 
     def _install(self, cluster_map: cluster_pb2.ClusterMap) -> None:
-        """Install a newer cluster map and any leader hints. Ignore an invalid or foreign map."""
+        """Install a newer map or a successor's, and any leader hints. Ignore any other map."""
         is_successor = self._map_refresh is not None and self._map_refresh.is_successor(cluster_map)
         with self._map_lock, suppress(WrongClusterError, ValueError):
             self.balancer.install(cluster_map, is_successor=is_successor)

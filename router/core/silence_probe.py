@@ -3,7 +3,8 @@
 A list, a search or a download may take long at a healthy node, so the timeout of its attempt cannot
 reveal a frozen one. Hedging it would double the most expensive work. Instead, the node is sent a
 trivial call. The read is abandoned if the node responds to nothing while another node does, which
-rules out a fault of the caller's own network. This module performs no I/O; both drivers use it:
+rules out a fault of the caller's own network. The same holds for a write with a request ID that the
+server only forwards, such as a send. This module performs no I/O; both drivers use it:
 
     probe.start_round()
     ...  # Send probe.request to the node, and record the outcome in the balancer's loads.
