@@ -131,7 +131,7 @@ class SubmissionRecord:
         changed = frozenset(addresses)
         status = build_status("", state, status_code, detail)
         recipients = tuple(
-            replace(status, address=each.address) if each.address in changed else each
+            _replace_status(each, status) if each.address in changed else each
             for each in self.recipients
         )
         return replace(self, recipients=recipients)
@@ -268,10 +268,14 @@ def _apply_deletion_mark(record: SubmissionRecord, time_ms: int) -> SubmissionRe
     detail = "an operator has deleted the mail from the queue"
     status = RecipientRecord("", RecipientState.CANCELLED, "", detail, time_ms)
     recipients = tuple(
-        replace(status, address=each.address) if each.state.is_pending else each
+        _replace_status(each, status) if each.state.is_pending else each
         for each in record.recipients
     )
     return replace(record, recipients=recipients)
+
+
+def _replace_status(recipient: RecipientRecord, status: RecipientRecord) -> RecipientRecord:
+    return replace(status, address=recipient.address, complaint_ms=recipient.complaint_ms)
 
 
 def _compute_expiry_ms(record: SubmissionRecord, time_ms: int) -> int:

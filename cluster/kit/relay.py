@@ -124,7 +124,7 @@ class CapturingRelay:
     async def _deliver_pending(self, client: AsyncClient) -> None:
         deliveries = list(self._pending.values())
         transmitting: set[str] = set()
-        # A gateway ignores a complaint until it has recorded that the relay has the message.
+        # A test should find the events RELAYED and COMPLAINT in the same order in each run.
         if any(each.domain == COMPLAINT_DOMAIN for each in deliveries):
             transmitting = {
                 each.ref.entry_id for each in await list_queue(client) if each.is_active

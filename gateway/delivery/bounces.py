@@ -1,8 +1,8 @@
 """Applies returning delivery reports and complaints to the status of submissions.
 
 Anybody can send a report. It therefore has to name a submission and one of its recipients, and has
-to arrive where the bounces of that submission go. It never keeps queued mail from being sent, and
-never changes a final status.
+to arrive where the bounces of that submission go. It never changes a final status, and can keep
+queued mail from being sent only through the suppression list.
 """
 
 from __future__ import annotations
@@ -45,12 +45,7 @@ _STATES: Final = {
     "delayed": RecipientState.RELAYED,
     "delivered": RecipientState.DELIVERED,
 }
-_UNSENT_STATES: Final = (
-    RecipientState.QUEUED,
-    RecipientState.DEFERRED,
-    RecipientState.CANCELLED,
-    RecipientState.EXPIRED,
-)
+_UNSENT_STATES: Final = (RecipientState.CANCELLED, RecipientState.EXPIRED)
 # A retry of the delivery would meet these errors again.
 _PERMANENT_ERRORS: Final = (
     errors.InternalError,
@@ -181,7 +176,7 @@ class BounceMatcher:
         if record is None:
             return None
         if report.is_complaint:
-            updated, outcomes = _apply_complaint(report, record)
+            updated, outcomes = _apply_complaint(report, record, is_sending=is_sending)
         else:
             updated, outcomes = _apply_results(report, record, is_sending=is_sending)
         if not outcomes:
@@ -227,10 +222,10 @@ def _may_have_submissions(recipient: ResolvedRecipient) -> bool:
 
 
 def _apply_complaint(
-    report: StatusNotification, record: SubmissionRecord
+    report: StatusNotification, record: SubmissionRecord, *, is_sending: bool
 ) -> tuple[SubmissionRecord, Counter[str]]:
     """Return a record with a complaint, and the number of changes. A repetition changes nothing."""
-    if all(each.state in _UNSENT_STATES for each in record.recipients):
+    if not any(_may_have_mail(each, is_sending=is_sending) for each in record.recipients):
         return record, Counter()
     addresses = reports.list_addresses(report)
     if len(record.recipients) == 1:  # Many providers redact the address (RFC 6590).
@@ -239,8 +234,7 @@ def _apply_complaint(
     count = 0
     recipients = []
     for old in record.recipients:
-        # The result of the next attempt replaces the whole status of a pending recipient.
-        is_sent = old.state not in _UNSENT_STATES
+        is_sent = _may_have_mail(old, is_sending=is_sending)
         is_new = is_sent and fold(old.address) in addresses and not old.complaint_ms
         count += is_new
         recipients.append(replace(old, complaint_ms=time_ms) if is_new else old)
@@ -249,6 +243,11 @@ def _apply_complaint(
     first_ms = record.complaint_ms or time_ms
     updated = replace(record, recipients=tuple(recipients), complaint_ms=first_ms)
     return updated, Counter(complained=max(count, 1))
+
+
+def _may_have_mail(recipient: RecipientRecord, *, is_sending: bool) -> bool:
+    """Return whether the mail can have reached a recipient, even if no result is stored yet."""
+    return is_sending if recipient.state.is_pending else recipient.state not in _UNSENT_STATES
 
 
 def _apply_results(

@@ -155,6 +155,8 @@ class ReleaseStatus(AttemptResults):
 
 def _apply_result(old: RecipientRecord, result: RecipientRecord) -> RecipientRecord:
     """Return the new status of a recipient, or `old` itself if it does not change."""
+    if old.complaint_ms:  # A complaint can overtake the relay's reply.
+        result = replace(result, complaint_ms=old.complaint_ms)
     if old.state is RecipientState.CANCELLED and result.state in _SENT:
         return result  # An operator has deleted the entry after its claim had expired.
     if not old.state.is_pending or replace(result, time_ms=old.time_ms) == old:

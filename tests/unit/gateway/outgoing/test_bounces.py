@@ -16,7 +16,8 @@ from mailraft.accounts.addresses.delimiter import RecipientDelimiter
 from mailraft.accounts.addresses.directory import FORWARD_ATTRIBUTE, FORWARD_ONLY_ATTRIBUTE
 from mailraft.accounts.renaming.account import rename_account
 from mailraft.accounts.scripts.store import AccountScripts
-from mailraft.accounts.submissions.records import SubmissionRecord
+from mailraft.accounts.submissions import records
+from mailraft.accounts.submissions.records import RecipientRecord, RecipientState, SubmissionRecord
 from mailraft.accounts.submissions.return_paths import format_return_path
 from mailraft.client import errors
 from mailraft.client.ids import request_ids
@@ -24,9 +25,11 @@ from mailraft.gateway.delivery import bounces
 from mailraft.gateway.delivery.bounces import BounceMatcher
 from mailraft.mime.delivery_reports import parse_status_notification
 from mailraft.v1 import common_pb2, rights_pb2
+from mailraft.v1.document_pb2 import Document
 from released_mail import ANNA, BOB, CAROL, DAVE, ReleaseSite, run_release_site
 from returned_reports import build_complaint, build_report
 from scripted_relay import wait_until
+from submission_feed import read_submission_events, start_feed, summarize
 
 RELAYED = "RELAYED 2.0.0"
 FAILED = "FAILED 5.1.1"
@@ -255,6 +258,66 @@ async def test_complaints_are_recorded(site: ReleaseSite) -> None:
     assert await site.read_status(several) == [RELAYED, RELAYED]
     await deliver(build_report(several.id, DAVE), ANNA)
     assert await read_complaints(site, several.id) == [True, False, True]
+
+
+@pytest.mark.parametrize(
+    ("reply", "status"), [("250 2.0.0 ok", RELAYED), ("450 4.3.0 later", "FAILED 5.7.1")]
+)
+async def test_complaint_can_overtake_the_reply_of_the_relay(
+    site: ReleaseSite, reply: str, status: str
+) -> None:
+    """The complaint survives each later result, and the suppression list prevents a retry."""
+    await site.client.update_suppression_list(ANNA, enabled=True)
+    cursor = await start_feed(site.client)
+    site.relay.replies = {".": [reply]}
+    site.relay.gates["."] = asyncio.Event()
+    sent = await site.send(CAROL)
+    await wait_until(lambda: site.relay.waiting)
+    await site.client.deliver_to_addresses(build_complaint(sent.header_message_id), ANNA)
+    site.relay.gates["."].set()
+    if reply.startswith("4"):
+        await site.wait_for_queue("deferred")
+        await site.flush()
+    await site.wait_for_queue()
+    assert await site.read_status(sent) == [status]
+    assert await read_complaints(site, sent.id) == [True, True]
+    assert [each.email async for each in site.client.list_suppressions(ANNA)] == [CAROL]
+    events = summarize(await read_submission_events(site.client, cursor))
+    assert [each for each in events if each.startswith("COMPLAINT")] == ["COMPLAINT carol"]
+
+
+@pytest.mark.parametrize("order", [1, -1], ids=["bounce first", "complaint first"])
+async def test_early_reports_keep_each_other(site: ReleaseSite, order: int) -> None:
+    """A bounce and a complaint that both overtake the reply change only their own recipient."""
+    site.relay.gates["."] = asyncio.Event()
+    sent = await site.send(CAROL, DAVE)
+    await wait_until(lambda: site.relay.waiting)
+    reports = [build_report(sent.id), build_complaint(sent.header_message_id, CAROL)]
+    for report in reports[::order]:
+        await site.client.deliver_to_addresses(report, ANNA)
+    site.relay.gates["."].set()
+    await site.wait_for_queue()
+    assert await site.read_status(sent) == [FAILED, RELAYED]
+    assert await read_complaints(site, sent.id) == [True, True, False]
+
+
+async def test_complaint_about_unsent_mail_is_ignored(site: ReleaseSite) -> None:
+    """Nobody can have received mail that waits in the queue after a refusal."""
+    site.relay.replies = {"RCPT": ["450 later"]}
+    sent = await site.send(CAROL)
+    await site.wait_for_queue("deferred")
+    await site.client.deliver_to_addresses(build_complaint(sent.header_message_id), ANNA)
+    assert await read_complaints(site, sent.id) == [False, False]
+
+
+def test_a_final_status_keeps_an_early_complaint() -> None:
+    """The feed has already reported the complaint, so a cancellation must not remove it."""
+    recipient = RecipientRecord(CAROL, complaint_ms=7)
+    record = SubmissionRecord(submission_id="0" * 36, sender=ANNA, recipients=(recipient,))
+    marked = Document(content=records.build_put(record).content, expire_time_ms=1)
+    for cancelled in (record.finish(RecipientState.CANCELLED), records.decode_record(marked)):
+        [status] = cancelled.recipients
+        assert (status.state, status.complaint_ms) == (RecipientState.CANCELLED, 7)
 
 
 async def test_return_path_identifies_the_submission(tmp_path: Path) -> None:
