@@ -5,6 +5,7 @@ from __future__ import annotations
 import base64
 import http.client
 import json
+from collections.abc import Mapping
 from contextlib import closing
 from dataclasses import dataclass, field
 from http import HTTPStatus
@@ -125,3 +126,12 @@ class KitClient:
         if response.status != HTTPStatus.OK:
             raise KitError(document["error"])
         return document
+
+
+def list_variables(addresses: Mapping[str, str]) -> dict[str, str]:
+    """Return the environment variables that direct a program to the kit with these addresses."""
+    return {
+        URL_VARIABLE: addresses["url"],
+        "MAILRAFT_SERVER": addresses["server"],
+        "MAILRAFT_CERTS": addresses["certs"],
+    }

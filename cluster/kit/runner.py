@@ -16,7 +16,7 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
-from mailraft.client.testing.kit import URL_VARIABLE
+from mailraft.client.testing.kit import list_variables
 from mailraft.cluster.errors import NotReadyError, SettingsError
 from mailraft.cluster.local import child
 from mailraft.cluster.local.fork_server import ForkServer
@@ -130,19 +130,11 @@ async def _serve(
             async with control.serve():
                 announce(control.addresses)
                 if options.command:
-                    variables = {**environment, **_list_variables(control.addresses)}
+                    variables = {**environment, **list_variables(control.addresses)}
                     return await _run_command(options.command, variables, received)
                 await asyncio.Event().wait()
     # Interrupted tests have not passed.
     return _SIGNAL_STATUS_BASE + received[0] if options.command else 0
-
-
-def _list_variables(addresses: Mapping[str, str]) -> dict[str, str]:
-    return {
-        URL_VARIABLE: addresses["url"],
-        "MAILRAFT_SERVER": addresses["server"],
-        "MAILRAFT_CERTS": addresses["certs"],
-    }
 
 
 async def _run_command(

@@ -34,6 +34,31 @@ with Client(server, certs=os.environ["MAILRAFT_CERTS"], deadline_s=60) as mail:
 print(KitClient(os.environ["MAILRAFT_KIT_URL"]).list_messages()[0].subject)
 sys.exit(7)
 """
+COMMAND_TESTS = f"""
+import subprocess
+
+def test_command(mailraft_kit):
+    subprocess.run([*{COMMAND!r}, "account", "create", "anna"], check=True)
+    with mailraft_kit.connect() as mail:
+        assert mail.get_account("anna").account_id == "anna"
+"""
+FAILING_TESTS = """
+from pathlib import Path
+
+def write_log(kit, text):
+    with Path(kit.addresses["logs"], "router.log").open("a") as log:
+        print(text, file=log)
+
+def test_passing(mailraft_kit):
+    write_log(mailraft_kit, "EARLIER".lower())
+
+def test_failing(mailraft_kit):
+    write_log(mailraft_kit, "RELEVANT".lower())
+    assert False
+
+def test_failing_without_the_kit():
+    assert False
+"""
 
 
 @pytest.fixture
@@ -178,3 +203,27 @@ def test_the_fixture_refuses_what_cannot_work(tmp_path):
     assert "Invalid value for '--nodes'" in run(*PYTEST).stdout
     result = run(*PYTEST, MAILRAFT_KIT_URL="unused", PYTEST_XDIST_WORKER_COUNT="2")
     assert "KitError: parallel workers would reset" in result.stdout
+
+
+def run_tests(directory, tests, *options, **variables):
+    """Run the code of a test module with a kit of one node, and return the output of pytest."""
+    (directory / "conftest.py").write_text(BLOCKS["python conftest"])
+    (directory / "test_service.py").write_text(tests)
+    return run(*PYTEST, "-o", "mailraft_kit_options=--nodes=1", *options, **variables).stdout
+
+
+@pytest.mark.usefixtures("temporary")
+def test_the_fixture_directs_commands_to_the_kit(tmp_path):
+    """A test's `mailraft` command does not act on the cluster that the developer's shell names."""
+    variables = {"MAILRAFT_SERVER": "127.0.0.1:1", "MAILRAFT_CERTS": str(tmp_path)}
+    assert "1 passed" in run_tests(tmp_path, COMMAND_TESTS, **variables)
+
+
+@pytest.mark.usefixtures("temporary")
+def test_a_failure_shows_the_logs_of_its_test(tmp_path):
+    """The report has what the servers have logged during the failed test, and nothing earlier."""
+    output = run_tests(tmp_path, FAILING_TESTS, "-rA")
+    assert "2 failed, 1 passed" in output
+    assert output.count("Captured log of mailraft router") == 1
+    assert "relevant" in output
+    assert "earlier" not in output
