@@ -131,16 +131,20 @@ async def _serve(
                 announce(control.addresses)
                 if options.command:
                     variables = {**environment, **list_variables(control.addresses)}
-                    return await _run_command(options.command, variables, received)
+                    return await _run_command(options.command, variables, received, fork_server)
                 await asyncio.Event().wait()
     # Interrupted tests have not passed.
     return _SIGNAL_STATUS_BASE + received[0] if options.command else 0
 
 
 async def _run_command(
-    command: Sequence[str], environment: Mapping[str, str], received_signals: Sequence[int]
+    command: Sequence[str],
+    environment: Mapping[str, str],
+    received_signals: Sequence[int],
+    fork_server: ForkServer,
 ) -> int:
     process = await asyncio.create_subprocess_exec(*command, env=environment)
+    fork_server.set_dependent(process.pid)
     try:
         status = await process.wait()
     except asyncio.CancelledError:
@@ -153,6 +157,8 @@ async def _run_command(
             process.kill()
         await process.wait()
         raise
+    finally:
+        fork_server.set_dependent(None)
     return status if status >= 0 else _SIGNAL_STATUS_BASE - status
 
 

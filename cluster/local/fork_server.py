@@ -63,6 +63,13 @@ class ForkServer:
         assert pid is not None
         return ForkedProcess(pid, self._reap, os.fdopen(write_end, "wb"))
 
+    def set_dependent(self, pid: int | None) -> None:
+        """Name a process that gets SIGTERM if this one is killed.
+
+        Pass None as soon as it has been reaped, because another process can then get its ID.
+        """
+        self._call({"dependent": pid})
+
     def close(self) -> None:
         """End the helper, and wait until it has killed its children and cleaned up."""
         self._socket.close()
@@ -136,6 +143,7 @@ class _ForkHelper:
         self._main = main
         self._clean_up = clean_up
         self._children: set[int] = set()
+        self._dependent: int | None = None
 
     def serve(self) -> None:
         os.setsid()  # A signal to the parent's process group must not prevent the cleanup.
@@ -143,6 +151,9 @@ class _ForkHelper:
             with suppress(ConnectionError):
                 self._answer_requests()
         finally:
+            if self._dependent is not None:
+                with suppress(ProcessLookupError, PermissionError):
+                    os.kill(self._dependent, signal.SIGTERM)
             for pid in self._children:
                 os.kill(pid, signal.SIGKILL)
                 os.waitpid(pid, 0)
@@ -153,9 +164,16 @@ class _ForkHelper:
             data, files, _, _ = socket.recv_fds(self._connection, REQUEST_MAX_BYTES, 2)
             if not data:
                 return
-            request = json.loads(data)
-            reply = self._reap(request["reap"]) if "reap" in request else self._fork(request, files)
+            reply = self._execute(json.loads(data), files)
             self._connection.send(json.dumps(reply).encode())
+
+    def _execute(self, request: Mapping[str, Any], files: Sequence[int]) -> int | None:
+        if "reap" in request:
+            return self._reap(request["reap"])
+        if "dependent" in request:
+            self._dependent = request["dependent"]
+            return None
+        return self._fork(request, files)
 
     def _reap(self, pid: int) -> int | None:
         status = _reap_child(pid)

@@ -125,6 +125,7 @@ def test_a_command_never_reaches_the_cluster_of_the_environment(temporary, tmp_p
     [
         (signal.SIGINT, (), 0),
         (signal.SIGKILL, (), -signal.SIGKILL),
+        (signal.SIGKILL, ("sleep", "600"), -signal.SIGKILL),
         (signal.SIGTERM, ("sleep", "600"), 128 + signal.SIGTERM),
     ],
 )
