@@ -14,6 +14,9 @@ def test_the_node_example_passes(node_example):
     """The manual's test file passes with the manual's command."""
     blocks = Repository().pages["docs/testing.md"].list_code()
     [code] = [each.text for each in blocks if each.info == "js node-test"]
+    # A project that `npm init` has created reads a .js file as CommonJS.
+    (node_example / "package.json").write_text('{"type": "commonjs"}')
+    (node_example / "connect.js").rename(node_example / "connect.mjs")
     (node_example / "mail.test.mjs").write_text(code)
     command = [*COMMAND, "test-kit", "--", "node", "--test", "--test-concurrency=1"]
     result = subprocess.run(
