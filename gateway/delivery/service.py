@@ -190,7 +190,7 @@ class LocalDelivery:
         recipients = envelope.recipients
         logged = envelope.describe(header, len(data))
         addresses = [each.path.address for each in recipients if not each.refusal]
-        # Forwards and notifications get these fields, and each stored copy gets its own.
+        # Notifications get these fields, and each stored copy and forward gets its own.
         fields = format_trace_fields(envelope.sender, addresses)
         size_bytes = len(fields) + len(data)
         if size_bytes > limits.UPLOAD_MAX_BYTES:
@@ -233,7 +233,10 @@ class LocalDelivery:
             if report_failure:
                 outcome.record_failure(report_failure)
             for forward in each.forwards:
-                await self._forward(logged, outcome, messages[""], forward)
+                # A forward that fails can return to the INBOX, so it needs the fields of a copy.
+                own_fields = copy_fields.format(each.path, forward.account.account_id)
+                forwarded = messages[""].replace_trace_fields(own_fields)
+                await self._forward(logged, outcome, forwarded, forward)
             if each.path.notify_success and outcome.reply == DELIVERED:
                 await self._notify(envelope, outcome, messages, each)
             self._metrics.recipients.labels(outcome.outcome).inc()
