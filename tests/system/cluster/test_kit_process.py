@@ -107,6 +107,7 @@ def write_example(directory):
 
 def test_a_command_never_reaches_the_cluster_of_the_environment(temporary, tmp_path):
     """The variables of a real cluster reach no server, and the command's result is passed on."""
+    (tmp_path / "logs").mkdir()  # An earlier run has created it.
     with socket.create_server(("127.0.0.1", 0)) as real_server:
         address = f"127.0.0.1:{real_server.getsockname()[1]}"
         arguments = ("--nodes=1", "--log-dir=logs", "--", sys.executable, "-c", SEND_PROGRAM)

@@ -63,6 +63,7 @@ async def test_messages_are_received_unchanged():
         (ENVELOPE + b"MAIL FROM:<>\r\nDATA\r\n", 503),
         (ENVELOPE + b"RCPT TO:<c@example.net>\r\n", 452),
         (ENVELOPE + b"DATA\r\n123456789\r\nNOOP\r\n.\r\n", 552),
+        (ENVELOPE + b"DATA\r\n123456789\r\nNOOP\r\n.\r\nDATA\r\n", 503),
     ],
 )
 async def test_the_session_continues_after_a_refusal(commands, code, monkeypatch):
