@@ -21,7 +21,7 @@ The account `{web_account}`, which belongs to mailraft, also has {web_segments}.
 ## Permissions and copies
 
 A name that ends in a slash is a prefix, and the longest matching name applies. The column `change`
-has the permissions that a [limited certificate](../security.md#limit-a-service) needs together.
+has the permissions that a [limited certificate](../certificates.md#limit-a-service) needs together.
 "Never" means that no service may change the documents. The other columns state what a rename, a
 restore under the same name, and an export do with them:
 

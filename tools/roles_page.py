@@ -28,7 +28,7 @@ routers serve those of `mailraft.v1` and `grpc`.
 HEADERS = ("service", "calls", "roles")
 LIMITS = """## Permissions, scopes and rights
 
-These are the RPCs of the role `service`. A [limited certificate](../security.md#limit-a-service)
+These are the RPCs of the role `service`. A [limited certificate](../certificates.md#limit-a-service)
 needs one of the marked permissions. The column `default` is for a certificate without
 `--permissions`, and the permission `all` allows every row. Some requests need further permissions:
 UpdateOutOfOffice needs `read` and `send` too, as does every change of a Sieve script.

@@ -32,7 +32,7 @@ CLUSTER_RENEWAL_ADVICE = (
     "run `mailraft setup DIRECTORY --renew-certificates` on the administrator's machine, and "
     "install the new bundles (without bundles: docs/runbooks/certificates-expired.md)"
 )
-_AUTHORITY_ADVICE = "replace the CA (docs/security.md#replace-the-certificate-authority)"
+_AUTHORITY_ADVICE = "replace the CA (docs/certificates.md#replace-the-certificate-authority)"
 _HANDSHAKE_ROUNDS_MAX = 4
 
 

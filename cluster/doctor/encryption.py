@@ -44,7 +44,7 @@ def check_encryption(host: DiagnosedHost) -> Iterator[Finding]:
             for each in service.directories:
                 yield _inspect(service.name, each, service.policy, Status.FAILED)
         elif service.directories:
-            advice = "set it for this service too (docs/security.md#encrypted-volumes)"
+            advice = "set it for this service too (docs/encryption.md#encrypted-volumes)"
             yield Finding.warning(service.name, "require_encryption is not set", advice)
             for each in service.directories:
                 yield _inspect(service.name, each, host_policy, Status.WARNING)

@@ -29,7 +29,7 @@ _EXPIRY = AlarmRunbook(
     "Renew and install the certificates that the alarm names. The processes load them without a "
     "restart. Revoke a client certificate that is no longer needed.",
     ("mailraft doctor --only certificates",),
-    "docs/security.md#expiry-alarms",
+    "docs/certificates.md#expiry-alarms",
 )
 _UNKNOWN = AlarmRunbook(
     "Check the affected host, and save diagnostic data before any change.",

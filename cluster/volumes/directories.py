@@ -15,7 +15,7 @@ from mailraft.common.temporary_files import choose_temporary_directory
 
 # This reaches every directory of a node, but not the countless chunks of a backup store.
 LINK_DEPTH_MAX = 3
-_GUIDE = "docs/security.md#encrypted-volumes"
+_GUIDE = "docs/encryption.md#encrypted-volumes"
 
 
 class VolumeNotEncryptedError(ClusterError):

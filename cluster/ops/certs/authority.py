@@ -306,7 +306,7 @@ def list_expiry_warnings(directory: Path, lifetime_days: float = CERTIFICATE_DAY
         return []
     warning = (
         f"the CA expires on {expiry:%Y-%m-%d}, and no certificate works after that: replace it "
-        "(docs/security.md#replace-the-certificate-authority)"
+        "(docs/certificates.md#replace-the-certificate-authority)"
     )
     return [warning]
 

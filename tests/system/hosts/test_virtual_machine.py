@@ -1,4 +1,4 @@
-"""Follows the LUKS procedure of docs/security.md on Debian 13, and then takes power and TPM away.
+"""Follows the LUKS procedure of docs/encryption.md on Debian 13, and then takes power and TPM away.
 
 The tests are the stages of one trial: `make hosts TRIAL=virtual_machine`.
 """
@@ -59,8 +59,8 @@ def host(site: Site) -> VirtualMachine:
 
 def _read_luks_procedure() -> str:
     """Return the manual's commands for this machine's disk, with the answers to their prompts."""
-    page = (ROOT / "docs/security.md").read_text("utf-8")
-    script = read_commands("#### Set up LUKS", page)
+    page = (ROOT / "docs/encryption.md").read_text("utf-8")
+    script = read_commands("## Set up LUKS", page)
     answer = f"printf {RECOVERY_PHRASE} |"
     # The default derivation of the key is calibrated to the machine, and may need half its memory.
     cheap_key = "--pbkdf pbkdf2 --pbkdf-force-iterations 1000"
