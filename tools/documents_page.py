@@ -45,19 +45,33 @@ In `{web_account}`, the same holds for {web_collections}.
 mailraft stores these keys among the [attributes](../api.md#create-an-account) of accounts and
 mailboxes. A key that ends in a colon is a prefix. Future keys will start with `mailraft.`.
 
-An update keeps the keys that it omits. To remove one, set `keep_reserved_attributes` to false, and
-send all other keys. The column "set by" states which updates can set a key without that field. An
-update is conditional if it has an etag or `if_in_state`. The keys for forwarding are always set
-together.
-
-The commands of 0.8.0 do not know the field, so their updates still remove a key by omitting it.
-Such an update is conditional, has `write_options` without `ack`, changes no attribute outside one
-row, and has exactly the other fields that the command sends. The one that removes a forwarding has
-no other field. Set `keep_reserved_attributes` to true if an update of yours could have that form.
-
 {attributes}
+
+### Update an account or a mailbox
+
+An update replaces the whole map of attributes. Its field `keep_reserved_attributes` decides what
+happens to mailraft's keys:
+
+- **To change your own keys**, set the field to true, and omit mailraft's keys. They stay as they
+  are.
+- **To set one of mailraft's keys**, set the field to true, and include that key. If the column
+  "needs a precondition" says yes, also pass an etag or `if_in_state`, or the key is ignored. The
+  keys for forwarding are one setting, so an update that has one of them replaces all of them.
+- **To remove one of mailraft's keys**, set the field to false, and send all other keys.
+
+### Updates without the field
+
+**Always set the field.** An update without it normally keeps mailraft's keys. The exception exists
+for the commands of 0.8.0, which do not know the field, and remove a key by omitting it. Any update
+that looks like theirs does the same, which is the case if all of the following hold:
+
+- It omits a key for which the column "removed by 0.8.0" says yes.
+- It changes no attribute outside the row of that key.
+- It has an etag or `if_in_state`, and has `write_options` without `ack`.
+- It has exactly the other fields that the command of 0.8.0 sends. The command that removes a
+  forwarding sends none.
 """
-_ATTRIBUTE_HEADERS = ("key", "object", "content", "set by", "removed by 0.8.0")
+_ATTRIBUTE_HEADERS = ("key", "object", "content", "needs a precondition", "removed by 0.8.0")
 _HEADERS = ("name", "content", "read", "change", "rename", "restore", "export")
 
 
@@ -88,10 +102,10 @@ def _iter_attribute_rows() -> Iterable[tuple[str, ...]]:
     for holder, table in (("account", ACCOUNT_KINDS), ("mailbox", MAILBOX_KINDS)):
         for kind in table:
             content = kind.description[0].upper() + kind.description[1:]
-            setters = "conditional" if kind.needs_precondition else "any"
+            precondition = "yes" if kind.needs_precondition else "no"
             is_removed = kind.released_removal is not ReleasedRemoval.NEVER
             removal = "yes" if is_removed else "no"
-            yield _format_names(kind.patterns), holder, content, setters, removal
+            yield _format_names(kind.patterns), holder, content, precondition, removal
 
 
 def _list_segments(kinds: Iterable[DataKind]) -> set[str]:

@@ -21,7 +21,7 @@ PAGE = """# Roles
 {generated}
 
 This table lists the RPCs that each role may call. The role of a certificate is the organizational
-unit (OU) of its subject ([security.md](../security.md)). An RPC that is not listed is denied to all
+unit (OU) of its subject ([certificates](../certificates.md)). An RPC that is not listed is denied to all
 roles. A router forwards each call with the role of its caller. Nodes serve all services, and
 routers serve those of `mailraft.v1` and `grpc`.
 """
