@@ -23,6 +23,10 @@ This page describes the package `mailraft.v1`. [api.md](../api.md) explains it b
 [roles.md](roles.md) lists who may call each method. Timeouts and retries are those of the
 `service_config.json` that `mailraft protos` writes. The fields that most messages share, such as
 `request_id` and `state`, are explained under [common.proto](#commonproto).
+
+The page assumes servers of release 0.8.0 or later. An older server may ignore a field, leave it
+unset, or reject a call with UNIMPLEMENTED or BAD_FIELD, so
+[upgrade it](../upgrade.md#releases-before-080) first.
 """
 INTRODUCTIONS = {
     CallGroup.CORE: "A mail application needs only these. [Build an inbox](../inbox.md) uses them.",

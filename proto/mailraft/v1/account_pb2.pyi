@@ -35,7 +35,7 @@ class _NameKindEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_NameKind.Val
     """An account with the attribute mailraft.team."""
     NAME_KIND_ALIAS: _NameKind.ValueType  # 3
     NAME_KIND_GROUP: _NameKind.ValueType  # 4
-    """A group, which is returned as the id of its account. Nodes older than 0.7.0 reject this kind."""
+    """A group, which is returned as the id of its account."""
 
 class NameKind(_NameKind, metaclass=_NameKindEnumTypeWrapper):
     """What a name stands for."""
@@ -47,7 +47,7 @@ NAME_KIND_TEAM: NameKind.ValueType  # 2
 """An account with the attribute mailraft.team."""
 NAME_KIND_ALIAS: NameKind.ValueType  # 3
 NAME_KIND_GROUP: NameKind.ValueType  # 4
-"""A group, which is returned as the id of its account. Nodes older than 0.7.0 reject this kind."""
+"""A group, which is returned as the id of its account."""
 Global___NameKind: _TypeAlias = NameKind  # noqa: Y015
 
 class _UsageOrder:
@@ -486,8 +486,7 @@ class ListAccountsRequest(_message.Message):
     """
     exclude_internal: _builtins.bool
     """Omits the accounts that hold mailraft's own records instead of mail: `$web`, and `$group:NAME`
-    for each group. A page may then be empty although another follows. Servers older than 0.7.0
-    ignore this field.
+    for each group. A page may then be empty although another follows.
     """
     @_builtins.property
     def shards(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
@@ -657,7 +656,7 @@ class SearchNamesRequest(_message.Message):
     @_builtins.property
     def target_domains(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """If not empty, `target_user` matches only the targets in these domains, at most 1,000. An empty
-        string stands for the targets without a domain. A node older than 0.7.0 ignores this field.
+        string stands for the targets without a domain.
         """
 
     def __init__(
@@ -711,15 +710,11 @@ class SearchNamesResponse(_message.Message):
 
     @_builtins.property
     def usage_values(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """With `usage`, the value of each name, which then determines the order. It is empty if the node
-        is older than 0.7.0, and has therefore ignored `usage`.
-        """
+        """With `usage`, the value of each name, which then determines the order."""
 
     @_builtins.property
     def usage_totals(self) -> Global___UsageTotals:
-        """With `usage`, the totals of all accounts that match `kinds`, `domains` and `text`. It is absent
-        if the node is older than 0.7.0.
-        """
+        """With `usage`, the totals of all accounts that match `kinds`, `domains` and `text`."""
 
     def __init__(
         self,

@@ -183,9 +183,7 @@ class BatchItem(_message.Message):
     @_builtins.property
     def look_up_name(self) -> _login_pb2.LookUpNameRequest: ...
     @_builtins.property
-    def get_display_message(self) -> _display_pb2.GetDisplayMessageRequest:
-        """Servers before 0.7.0 fail this item with BAD_FIELD."""
-
+    def get_display_message(self) -> _display_pb2.GetDisplayMessageRequest: ...
     @_builtins.property
     def caller(self) -> Global___ForwardedCaller:
         """The caller whose deletion a router has combined with the calls of others. It is used only for

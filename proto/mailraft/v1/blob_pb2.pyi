@@ -58,7 +58,7 @@ class GetBlobRequest(_message.Message):
     """The caller has all compression dictionaries up to this number (see Zstd.dictionary)."""
     defer_cold_read: _builtins.bool
     """Fails with COLD_READ_DEFERRED instead of waiting for a body in cold storage, which would delay
-    the other items of a batch. Nodes before 0.5.0 ignore it.
+    the other items of a batch.
     """
     @_builtins.property
     def read_options(self) -> _common_pb2.ReadOptions: ...
@@ -105,9 +105,7 @@ class GetBlobResponse(_message.Message):
     sha256: _builtins.bytes
     """The 32-byte SHA-256 hash of the entire uncompressed blob."""
     truncated: _builtins.bool
-    """True if the limit of 1 MiB cut the content short. DownloadBlob returns a blob of any size.
-    Nodes before 0.6.0 do not set it.
-    """
+    """True if the limit of 1 MiB cut the content short. DownloadBlob returns a blob of any size."""
     @_builtins.property
     def served(self) -> _common_pb2.Served: ...
     @_builtins.property

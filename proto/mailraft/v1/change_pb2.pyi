@@ -187,7 +187,7 @@ class ListChangesRequest(_message.Message):
     """The maximum number of IDs to return."""
     include_threads: _builtins.bool
     """Also returns message_threads, and lists a thread that was created and then destroyed as
-    destroyed. A principal needs the right r in the whole account. Nodes before 0.7.0 ignore it.
+    destroyed. A principal needs the right r in the whole account.
     """
     hide_deleted: _builtins.bool
     """See MessageQuery.hide_deleted. A message is destroyed when it becomes hidden, and created when it

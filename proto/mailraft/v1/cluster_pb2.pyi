@@ -1262,8 +1262,8 @@ class Limits(_message.Message):
     message_bytes: _builtins.int
     """The maximum uncompressed size of a message that every call accepts in any encoding, 3 MiB."""
     upload_bytes: _builtins.int
-    """The maximum size of a message in UploadBlob and, from 0.6.0, in Content.raw: 50 MiB. 0 if the
-    server does not support uploads.
+    """The maximum size of a message in UploadBlob and in Content.raw: 50 MiB. 0 if the server does
+    not support uploads.
     """
     deliveries: _builtins.int
     """This field and the next four are limits per call."""
@@ -1347,7 +1347,7 @@ class GetDeliveryCapabilitiesResponse(_message.Message):
     SETTINGS_FIELD_NUMBER: _builtins.int
     HAS_OLDER_GATEWAY_FIELD_NUMBER: _builtins.int
     has_older_gateway: _builtins.bool
-    """Whether a connected gateway is older than release 0.7.0, and reports no settings."""
+    """Whether a connected gateway is too old to report its settings."""
     @_builtins.property
     def settings(self) -> _containers.RepeatedCompositeFieldContainer[_session_pb2.GatewayDelivery]:
         """The distinct settings of the gateways that are connected to the relay."""

@@ -85,8 +85,7 @@ class _ConsistencyEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Consisten
     The cluster's default is normally SESSION. A read without min_state and require_replica is then
     a default read: it is served at LEASE, so the caller reads its own writes without any token. It
     waits for an election to end. If the shard has had no leader for 4 seconds, or the deadline is
-    about to expire, it falls back to LOCAL and reports LEVEL_MET_NO in Served. Nodes before 0.6.0
-    always serve it from their own state.
+    about to expire, it falls back to LOCAL and reports LEVEL_MET_NO in Served.
     """
     CONSISTENCY_LINEARIZABLE: _Consistency.ValueType  # 1
     """The read reflects every write that was acknowledged before the read started (Raft ReadIndex, on
@@ -116,9 +115,9 @@ class _ConsistencyEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Consisten
     CONSISTENCY_LEASE: _Consistency.ValueType  # 6
     """The read reflects every write that was acknowledged before the read started, provided that no
     node's clock runs more than 1.25 times as fast as another's. A leader that holds a lease serves
-    it without contacting another node. Otherwise it is served like LINEARIZABLE. Nodes before
-    0.5.0 reject this value, so send it only if GetCapabilities lists it (feature level 4). Below
-    that level, routers and the Python client send LINEARIZABLE instead.
+    it without contacting another node. Otherwise it is served like LINEARIZABLE. Send this value
+    only if GetCapabilities lists it (feature level 4). Below that level, routers and the Python
+    client send LINEARIZABLE instead.
     """
 
 class Consistency(_Consistency, metaclass=_ConsistencyEnumTypeWrapper):
@@ -132,8 +131,7 @@ CONSISTENCY_UNSPECIFIED: Consistency.ValueType  # 0
 The cluster's default is normally SESSION. A read without min_state and require_replica is then
 a default read: it is served at LEASE, so the caller reads its own writes without any token. It
 waits for an election to end. If the shard has had no leader for 4 seconds, or the deadline is
-about to expire, it falls back to LOCAL and reports LEVEL_MET_NO in Served. Nodes before 0.6.0
-always serve it from their own state.
+about to expire, it falls back to LOCAL and reports LEVEL_MET_NO in Served.
 """
 CONSISTENCY_LINEARIZABLE: Consistency.ValueType  # 1
 """The read reflects every write that was acknowledged before the read started (Raft ReadIndex, on
@@ -163,9 +161,9 @@ stale it may be.
 CONSISTENCY_LEASE: Consistency.ValueType  # 6
 """The read reflects every write that was acknowledged before the read started, provided that no
 node's clock runs more than 1.25 times as fast as another's. A leader that holds a lease serves
-it without contacting another node. Otherwise it is served like LINEARIZABLE. Nodes before
-0.5.0 reject this value, so send it only if GetCapabilities lists it (feature level 4). Below
-that level, routers and the Python client send LINEARIZABLE instead.
+it without contacting another node. Otherwise it is served like LINEARIZABLE. Send this value
+only if GetCapabilities lists it (feature level 4). Below that level, routers and the Python
+client send LINEARIZABLE instead.
 """
 Global___Consistency: _TypeAlias = Consistency  # noqa: Y015
 
@@ -271,8 +269,8 @@ class _GranteeKindEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_GranteeKi
     """Every principal that has a group with this name and incarnation."""
     GRANTEE_KIND_ANYONE: _GranteeKind.ValueType  # 3
     """Every principal in the owner's domain, which is the text after the last @ of an account ID,
-    compared without ASCII case. From release 0.7.0 on, an international domain is compared as
-    A-labels (RFC 5890). All IDs without an @ form one domain.
+    compared without ASCII case. An international domain is compared as A-labels (RFC 5890). All
+    IDs without an @ form one domain.
     """
 
 class GranteeKind(_GranteeKind, metaclass=_GranteeKindEnumTypeWrapper): ...
@@ -285,8 +283,8 @@ GRANTEE_KIND_GROUP: GranteeKind.ValueType  # 2
 """Every principal that has a group with this name and incarnation."""
 GRANTEE_KIND_ANYONE: GranteeKind.ValueType  # 3
 """Every principal in the owner's domain, which is the text after the last @ of an account ID,
-compared without ASCII case. From release 0.7.0 on, an international domain is compared as
-A-labels (RFC 5890). All IDs without an @ form one domain.
+compared without ASCII case. An international domain is compared as A-labels (RFC 5890). All
+IDs without an @ form one domain.
 """
 Global___GranteeKind: _TypeAlias = GranteeKind  # noqa: Y015
 
@@ -427,11 +425,11 @@ class ReadOptions(_message.Message):
     """
     incarnation: _builtins.str
     """If not empty, the account must still have this Account.incarnation, or the call fails with
-    ACCOUNT_NOT_FOUND. Only for calls that concern one account. Nodes before 0.5.0 ignore it.
+    ACCOUNT_NOT_FOUND. Only for calls that concern one account.
     """
     defer_fallback: _builtins.bool
     """Makes a default read fail instead of waiting for an election or falling back to LOCAL. Routers
-    set it so that they can try the other replicas first. Nodes before 0.6.0 ignore it.
+    set it so that they can try the other replicas first.
     """
     @_builtins.property
     def principal(self) -> Global___Principal:
@@ -486,7 +484,7 @@ class WriteOptions(_message.Message):
     """
     actor: _builtins.str
     """The person or token for which the caller makes this change. The audit log records its first 255
-    characters. It grants and restricts nothing, and servers before 0.6.0 ignore it.
+    characters. It grants and restricts nothing.
     """
     on_behalf_of: _builtins.str
     """The account of the user whose request the caller carries out with its own rights. The deletion
@@ -790,8 +788,8 @@ class MessageSelector(_message.Message):
     def uid_set(self) -> Global___UidSet: ...
     @_builtins.property
     def thread(self) -> Global___ThreadSelector:
-        """Only for ModifyKeywords and MoveMessages, from feature level 6. Other calls, and nodes before
-        0.7.0, fail with BAD_FIELD.
+        """Only for ModifyKeywords and MoveMessages, from feature level 6. Other calls fail with
+        BAD_FIELD.
         """
 
     def __init__(

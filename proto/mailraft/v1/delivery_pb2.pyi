@@ -158,7 +158,7 @@ class Delivery(_message.Message):
     """
     exact_time_ms: _builtins.int
     """If present, this is the internal time instead of internal_time_ms, and 0 means 1970-01-01.
-    Below feature level 4, 0 is stored as 1. Nodes before 0.5.0 ignore this field, so also set
+    Below feature level 4, 0 is stored as 1. An older node ignores this field, so also set
     internal_time_ms to 1 in that case.
     """
     @_builtins.property
@@ -221,7 +221,7 @@ class Recipient(_message.Message):
     def keywords(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     @_builtins.property
     def precondition(self) -> Global___RecipientPrecondition:
-        """A node older than 0.8.0 ignores this field, so send it only at feature level 7."""
+        """An older node ignores this field, so send it only at feature level 7."""
 
     def __init__(
         self,
@@ -449,8 +449,8 @@ class AppendMessagesRequest(_message.Message):
     """
     replace_message_id: _builtins.str
     """A message that is expunged atomically with the append, and whose size does not count toward the
-    quota (REPLACE, RFC 8508). If it does not exist, the call fails with MESSAGE_NOT_FOUND. A node
-    older than 0.7.0 ignores this field, so send it only at feature level 6.
+    quota (REPLACE, RFC 8508). If it does not exist, the call fails with MESSAGE_NOT_FOUND. An
+    older node ignores this field, so send it only at feature level 6.
     """
     @_builtins.property
     def write_options(self) -> _common_pb2.WriteOptions: ...
@@ -459,8 +459,8 @@ class AppendMessagesRequest(_message.Message):
     @_builtins.property
     def document_changes(self) -> _containers.RepeatedCompositeFieldContainer[_document_pb2.DocumentChange]:
         """Changes to documents that are applied atomically with the messages, as in WriteDocuments.
-        Requires feature level 4. A node older than 0.5.0 ignores this field, so send it only if the
-        cluster map has that level.
+        Requires feature level 4. An older node ignores this field, so send it only if the cluster map
+        has that level.
         """
 
     def __init__(

@@ -4,7 +4,7 @@ isort:skip_file
 Messages that are ready to display, and downloads of their attachments.
 
 The server parses and decodes the message, so the caller needs no MIME library. Malformed mail is
-decoded as far as possible and never fails a call. Servers before 0.6.0 return UNIMPLEMENTED.
+decoded as far as possible and never fails a call.
 """
 
 from collections import abc as _abc
@@ -54,9 +54,7 @@ class GetDisplayMessageRequest(_message.Message):
     def read_options(self) -> _common_pb2.ReadOptions: ...
     @_builtins.property
     def header_names(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """Up to 100 names of header fields to return, such as "List-Unsubscribe", or "*" for all. Servers
-        before 0.7.0 ignore this and the next two fields.
-        """
+        """Up to 100 names of header fields to return, such as "List-Unsubscribe", or "*" for all."""
 
     def __init__(
         self,

@@ -65,10 +65,9 @@ class DisplayServiceServicer:
 
     def GetDisplayThread(self, request, context):
         """Returns the messages of a thread in the order of their internal_time_ms, each with its flags,
-        mailboxes and bodies. A body that cannot be read does not fail the call, so check the `error` of
-        each message. The call does not set $seen; use ModifyKeywords with a ThreadSelector. Servers
-        before 0.7.0 return UNIMPLEMENTED. Errors: MESSAGE_NOT_FOUND if there is no such thread,
-        BAD_PAGE_TOKEN.
+        mailboxes and bodies. A body that cannot be read does not fail the call, so check the `error`
+        of each message. The call does not set $seen; use ModifyKeywords with a ThreadSelector. Errors:
+        MESSAGE_NOT_FOUND if there is no such thread, BAD_PAGE_TOKEN.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

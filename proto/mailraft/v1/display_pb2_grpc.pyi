@@ -4,7 +4,7 @@ isort:skip_file
 Messages that are ready to display, and downloads of their attachments.
 
 The server parses and decodes the message, so the caller needs no MIME library. Malformed mail is
-decoded as far as possible and never fails a call. Servers before 0.6.0 return UNIMPLEMENTED.
+decoded as far as possible and never fails a call.
 """
 
 from collections import abc as _abc
@@ -42,10 +42,9 @@ class DisplayServiceStub:
     """
     GetDisplayThread: _grpc.UnaryUnaryMultiCallable[_display_pb2.GetDisplayThreadRequest, _display_pb2.GetDisplayThreadResponse]
     """Returns the messages of a thread in the order of their internal_time_ms, each with its flags,
-    mailboxes and bodies. A body that cannot be read does not fail the call, so check the `error` of
-    each message. The call does not set $seen; use ModifyKeywords with a ThreadSelector. Servers
-    before 0.7.0 return UNIMPLEMENTED. Errors: MESSAGE_NOT_FOUND if there is no such thread,
-    BAD_PAGE_TOKEN.
+    mailboxes and bodies. A body that cannot be read does not fail the call, so check the `error`
+    of each message. The call does not set $seen; use ModifyKeywords with a ThreadSelector. Errors:
+    MESSAGE_NOT_FOUND if there is no such thread, BAD_PAGE_TOKEN.
     """
     DownloadPart: _grpc.UnaryStreamMultiCallable[_display_pb2.DownloadPartRequest, _display_pb2.DownloadPartResponse]
     """Streams one part of a message without its transfer encoding, which is the file that the sender
@@ -63,10 +62,9 @@ class DisplayServiceAsyncStub(DisplayServiceStub):
     """
     GetDisplayThread: _aio.UnaryUnaryMultiCallable[_display_pb2.GetDisplayThreadRequest, _display_pb2.GetDisplayThreadResponse]  # type: ignore[assignment]
     """Returns the messages of a thread in the order of their internal_time_ms, each with its flags,
-    mailboxes and bodies. A body that cannot be read does not fail the call, so check the `error` of
-    each message. The call does not set $seen; use ModifyKeywords with a ThreadSelector. Servers
-    before 0.7.0 return UNIMPLEMENTED. Errors: MESSAGE_NOT_FOUND if there is no such thread,
-    BAD_PAGE_TOKEN.
+    mailboxes and bodies. A body that cannot be read does not fail the call, so check the `error`
+    of each message. The call does not set $seen; use ModifyKeywords with a ThreadSelector. Errors:
+    MESSAGE_NOT_FOUND if there is no such thread, BAD_PAGE_TOKEN.
     """
     DownloadPart: _aio.UnaryStreamMultiCallable[_display_pb2.DownloadPartRequest, _display_pb2.DownloadPartResponse]  # type: ignore[assignment]
     """Streams one part of a message without its transfer encoding, which is the file that the sender
@@ -93,10 +91,9 @@ class DisplayServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_display_pb2.GetDisplayThreadResponse, _abc.Awaitable[_display_pb2.GetDisplayThreadResponse]]:
         """Returns the messages of a thread in the order of their internal_time_ms, each with its flags,
-        mailboxes and bodies. A body that cannot be read does not fail the call, so check the `error` of
-        each message. The call does not set $seen; use ModifyKeywords with a ThreadSelector. Servers
-        before 0.7.0 return UNIMPLEMENTED. Errors: MESSAGE_NOT_FOUND if there is no such thread,
-        BAD_PAGE_TOKEN.
+        mailboxes and bodies. A body that cannot be read does not fail the call, so check the `error`
+        of each message. The call does not set $seen; use ModifyKeywords with a ThreadSelector. Errors:
+        MESSAGE_NOT_FOUND if there is no such thread, BAD_PAGE_TOKEN.
         """
 
     @_abc_1.abstractmethod

@@ -379,7 +379,7 @@ class GetDocumentsResponse(_message.Message):
     state: _builtins.str
     time_ms: _builtins.int
     """The time of the read according to the replica's clock, with which a worker can compare due
-    times. It is 0 before version 0.7.0.
+    times.
     """
     @_builtins.property
     def served(self) -> _common_pb2.Served: ...
@@ -555,7 +555,7 @@ class ListDueDocumentsRequest(_message.Message):
     page_token: _builtins.str
     check_led_shards: _builtins.bool
     """If true, the node also checks every shard that it leads, so that a worker can skip the shards
-    without due documents. Releases before 0.8.0 ignore it.
+    without due documents.
     """
     @_builtins.property
     def read_options(self) -> _common_pb2.ReadOptions:

@@ -26,7 +26,7 @@ if _version_not_supported:
 
 
 class FeedServiceStub:
-    """The feed requires feature level 6. Servers before 0.7.0 return UNIMPLEMENTED.
+    """The feed requires feature level 6.
     """
 
     def __init__(self, channel):
@@ -48,7 +48,7 @@ class FeedServiceStub:
 
 
 class FeedServiceServicer:
-    """The feed requires feature level 6. Servers before 0.7.0 return UNIMPLEMENTED.
+    """The feed requires feature level 6.
     """
 
     def WatchFeed(self, request, context):
@@ -105,7 +105,7 @@ def add_FeedServiceServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class FeedService:
-    """The feed requires feature level 6. Servers before 0.7.0 return UNIMPLEMENTED.
+    """The feed requires feature level 6.
     """
 
     @staticmethod

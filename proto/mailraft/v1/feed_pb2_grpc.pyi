@@ -27,7 +27,7 @@ GRPC_GENERATED_VERSION: str
 GRPC_VERSION: str
 
 class FeedServiceStub:
-    """The feed requires feature level 6. Servers before 0.7.0 return UNIMPLEMENTED."""
+    """The feed requires feature level 6."""
 
     @_typing.overload
     def __new__(cls, channel: _grpc.Channel) -> _Self: ...
@@ -60,7 +60,7 @@ class FeedServiceStub:
 
 @_typing.type_check_only
 class FeedServiceAsyncStub(FeedServiceStub):
-    """The feed requires feature level 6. Servers before 0.7.0 return UNIMPLEMENTED."""
+    """The feed requires feature level 6."""
 
     def __init__(self, channel: _aio.Channel) -> None: ...
     WatchFeed: _aio.UnaryStreamMultiCallable[_feed_pb2.WatchFeedRequest, _feed_pb2.WatchFeedResponse]  # type: ignore[assignment]
@@ -89,7 +89,7 @@ class FeedServiceAsyncStub(FeedServiceStub):
     """
 
 class FeedServiceServicer(metaclass=_abc_1.ABCMeta):
-    """The feed requires feature level 6. Servers before 0.7.0 return UNIMPLEMENTED."""
+    """The feed requires feature level 6."""
 
     @_abc_1.abstractmethod
     def WatchFeed(

@@ -365,8 +365,8 @@ class CheckPasswordResponse(_message.Message):
     name: _builtins.str
     """The name of the password that matched."""
     state: _builtins.str
-    """The account's state in the read that verified the password. It identifies the
-    incarnation to which the password belongs. Nodes before 0.5.0 leave it empty.
+    """The account's state in the read that verified the password. It identifies the incarnation to
+    which the password belongs.
     """
     @_builtins.property
     def served(self) -> _common_pb2.Served: ...
@@ -632,7 +632,7 @@ class SetAliasRequest(_message.Message):
     """If set, the call fails with ETAG_MISMATCH unless the alias exists and has this etag."""
     if_absent: _builtins.bool
     """If true, the call fails with ETAG_MISMATCH if the alias exists. It excludes `etag`. Check first
-    that the cluster has feature level 6, because nodes before 0.7.0 do not know this field.
+    that the cluster has feature level 6, because older nodes do not know this field.
     """
     keep_created_time: _builtins.bool
     """Keeps Alias.created_time_ms, so that removing one target does not connect the others to new

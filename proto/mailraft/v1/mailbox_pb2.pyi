@@ -299,8 +299,8 @@ class GetMailboxRequest(_message.Message):
     thread_counts: _builtins.bool
     """Whether to set total_threads and unread_threads, for which a replica reads the account once. If
     absent, they are set unless that would take more than half a second, or would have to wait for
-    another account. False is the cheapest. Nodes before 0.6.0 never count threads. A principal that
-    can read only some mailboxes must set it to true, and only those mailboxes count.
+    another account. False is the cheapest. A principal that can read only some mailboxes must set
+    it to true, and only those mailboxes count.
     """
     @_builtins.property
     def read_options(self) -> _common_pb2.ReadOptions: ...
@@ -402,7 +402,7 @@ class ListMailboxesRequest(_message.Message):
     page_token: _builtins.str
     descendants_of: _builtins.str
     """If this is the ID of a mailbox, only the mailboxes below it are listed, at a cost that does not
-    depend on the number of other mailboxes. Nodes before 0.6.0 ignore this field.
+    depend on the number of other mailboxes.
     """
     thread_counts: _builtins.bool
     """See GetMailboxRequest.thread_counts."""
@@ -453,8 +453,8 @@ class ListMailboxesResponse(_message.Message):
     def mailboxes(self) -> _containers.RepeatedCompositeFieldContainer[Global___Mailbox]: ...
     @_builtins.property
     def unread_messages(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """If thread_counts is true: for each of `mailboxes`, the number of messages with neither $seen nor
-        $draft (unreadEmails in RFC 8621 section 2). Nodes before 0.7.0 do not set it.
+        """If thread_counts is true: for each of `mailboxes`, the number of messages with neither $seen
+        nor $draft (unreadEmails in RFC 8621 section 2).
         """
 
     def __init__(

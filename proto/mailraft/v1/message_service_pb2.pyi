@@ -161,7 +161,7 @@ class BatchGetMessagesRequest(_message.Message):
     body_page_bytes: _builtins.int
     """If this is not 0, the response also has `bodies`. A page then has at most 250 messages, which
     with their uncompressed bodies take about this many bytes at most. The first message always
-    fits, and a value above 1 MiB counts as 1 MiB. Nodes before 0.6.0 ignore it.
+    fits, and a value above 1 MiB counts as 1 MiB.
     """
     accept_zstd: _builtins.bool
     """As in GetBlobRequest. These fields apply to `bodies`."""
@@ -169,7 +169,7 @@ class BatchGetMessagesRequest(_message.Message):
     defer_cold_read: _builtins.bool
     include_imap_summaries: _builtins.bool
     """Sets Message.imap_summary for the messages that the search index has. A page then has at most
-    250 messages. Nodes before 0.6.0 ignore it.
+    250 messages.
     """
     compute_missing_summaries: _builtins.bool
     """With include_imap_summaries: parses the other messages, unless they are cold or exceed 256 KiB."""
@@ -219,7 +219,7 @@ class BatchGetMessagesResponse(_message.Message):
     next_page_token: _builtins.str
     """Not empty if the response was full before all messages were returned."""
     highest_modseq: _builtins.int
-    """For a selection by UID: the HIGHESTMODSEQ of the mailbox. Nodes before 0.6.0 do not set it."""
+    """For a selection by UID: the HIGHESTMODSEQ of the mailbox."""
     @_builtins.property
     def served(self) -> _common_pb2.Served: ...
     @_builtins.property
@@ -955,7 +955,7 @@ class UpdateMembershipsRequest(_message.Message):
     def add_keywords(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Changes keywords in the same atomic step, as in ModifyKeywords (Email/set, RFC 8621 section
         4.6). If a principal may not change one of them in every resulting mailbox, the call fails with
-        RIGHTS_MISSING. Nodes before 0.7.0 ignore these fields, so send them only at feature level 6.
+        RIGHTS_MISSING. Older nodes ignore these fields, so send them only at feature level 6.
         """
 
     @_builtins.property
@@ -1107,7 +1107,7 @@ class MoveMessagesRequest(_message.Message):
     duplicate: _builtins.bool
     """If the target already holds a message, adds a duplicate of it with a new UID, as IMAP MOVE
     requires (RFC 6851). The duplicate is not rejected because of the quota. Requires feature level
-    4; nodes before 0.5.0 ignore this field.
+    4; older nodes ignore this field.
     """
     @_builtins.property
     def write_options(self) -> _common_pb2.WriteOptions: ...

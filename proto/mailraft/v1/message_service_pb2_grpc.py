@@ -233,8 +233,7 @@ class MessageServiceServicer:
 
     def ListFlags(self, request, context):
         """Lists the UIDs, MODSEQs and flags of messages in packed form (FETCH FLAGS in IMAP), at a
-        fraction of the cost of BatchGetMessages. Servers before 0.5.0 return UNIMPLEMENTED. Errors:
-        MAILBOX_NOT_FOUND, UID_VALIDITY_MISMATCH.
+        fraction of the cost of BatchGetMessages. Errors: MAILBOX_NOT_FOUND, UID_VALIDITY_MISMATCH.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -242,8 +241,7 @@ class MessageServiceServicer:
 
     def ListDerived(self, request, context):
         """Lists only the UIDs and the parsed metadata of messages, at a fraction of the cost of
-        BatchGetMessages. Servers before 0.6.0 return UNIMPLEMENTED. Errors: MAILBOX_NOT_FOUND,
-        UID_VALIDITY_MISMATCH.
+        BatchGetMessages. Errors: MAILBOX_NOT_FOUND, UID_VALIDITY_MISMATCH.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -79,13 +79,11 @@ class MessageServiceStub:
     """
     ListFlags: _grpc.UnaryUnaryMultiCallable[_message_service_pb2.ListFlagsRequest, _message_service_pb2.ListFlagsResponse]
     """Lists the UIDs, MODSEQs and flags of messages in packed form (FETCH FLAGS in IMAP), at a
-    fraction of the cost of BatchGetMessages. Servers before 0.5.0 return UNIMPLEMENTED. Errors:
-    MAILBOX_NOT_FOUND, UID_VALIDITY_MISMATCH.
+    fraction of the cost of BatchGetMessages. Errors: MAILBOX_NOT_FOUND, UID_VALIDITY_MISMATCH.
     """
     ListDerived: _grpc.UnaryUnaryMultiCallable[_message_service_pb2.ListDerivedRequest, _message_service_pb2.ListDerivedResponse]
     """Lists only the UIDs and the parsed metadata of messages, at a fraction of the cost of
-    BatchGetMessages. Servers before 0.6.0 return UNIMPLEMENTED. Errors: MAILBOX_NOT_FOUND,
-    UID_VALIDITY_MISMATCH.
+    BatchGetMessages. Errors: MAILBOX_NOT_FOUND, UID_VALIDITY_MISMATCH.
     """
     SearchMessages: _grpc.UnaryUnaryMultiCallable[_search_pb2.SearchMessagesRequest, _search_pb2.SearchMessagesResponse]
     """Searches the messages of an account or of one mailbox. Errors: MAILBOX_NOT_FOUND,
@@ -195,13 +193,11 @@ class MessageServiceAsyncStub(MessageServiceStub):
     """
     ListFlags: _aio.UnaryUnaryMultiCallable[_message_service_pb2.ListFlagsRequest, _message_service_pb2.ListFlagsResponse]  # type: ignore[assignment]
     """Lists the UIDs, MODSEQs and flags of messages in packed form (FETCH FLAGS in IMAP), at a
-    fraction of the cost of BatchGetMessages. Servers before 0.5.0 return UNIMPLEMENTED. Errors:
-    MAILBOX_NOT_FOUND, UID_VALIDITY_MISMATCH.
+    fraction of the cost of BatchGetMessages. Errors: MAILBOX_NOT_FOUND, UID_VALIDITY_MISMATCH.
     """
     ListDerived: _aio.UnaryUnaryMultiCallable[_message_service_pb2.ListDerivedRequest, _message_service_pb2.ListDerivedResponse]  # type: ignore[assignment]
     """Lists only the UIDs and the parsed metadata of messages, at a fraction of the cost of
-    BatchGetMessages. Servers before 0.6.0 return UNIMPLEMENTED. Errors: MAILBOX_NOT_FOUND,
-    UID_VALIDITY_MISMATCH.
+    BatchGetMessages. Errors: MAILBOX_NOT_FOUND, UID_VALIDITY_MISMATCH.
     """
     SearchMessages: _aio.UnaryUnaryMultiCallable[_search_pb2.SearchMessagesRequest, _search_pb2.SearchMessagesResponse]  # type: ignore[assignment]
     """Searches the messages of an account or of one mailbox. Errors: MAILBOX_NOT_FOUND,
@@ -356,8 +352,7 @@ class MessageServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_message_service_pb2.ListFlagsResponse, _abc.Awaitable[_message_service_pb2.ListFlagsResponse]]:
         """Lists the UIDs, MODSEQs and flags of messages in packed form (FETCH FLAGS in IMAP), at a
-        fraction of the cost of BatchGetMessages. Servers before 0.5.0 return UNIMPLEMENTED. Errors:
-        MAILBOX_NOT_FOUND, UID_VALIDITY_MISMATCH.
+        fraction of the cost of BatchGetMessages. Errors: MAILBOX_NOT_FOUND, UID_VALIDITY_MISMATCH.
         """
 
     @_abc_1.abstractmethod
@@ -367,8 +362,7 @@ class MessageServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_message_service_pb2.ListDerivedResponse, _abc.Awaitable[_message_service_pb2.ListDerivedResponse]]:
         """Lists only the UIDs and the parsed metadata of messages, at a fraction of the cost of
-        BatchGetMessages. Servers before 0.6.0 return UNIMPLEMENTED. Errors: MAILBOX_NOT_FOUND,
-        UID_VALIDITY_MISMATCH.
+        BatchGetMessages. Errors: MAILBOX_NOT_FOUND, UID_VALIDITY_MISMATCH.
         """
 
     @_abc_1.abstractmethod

@@ -40,10 +40,10 @@ class MessageQuery(_message.Message):
     4.4.3), and the row includes a summary of its thread.
     """
     hide_deleted: _builtins.bool
-    """Treats a message as absent from each mailbox in which it has the Deleted flag, and as expunged if
-    no other mailbox remains (RFC 8621 section 4.1.1). This also applies to conditions, orders and
-    summaries that depend on its thread. It needs feature level 6, and nodes before 0.7.0 ignore it.
-    A principal needs the right r in the whole account.
+    """Treats a message as absent from each mailbox in which it has the Deleted flag, and as expunged
+    if no other mailbox remains (RFC 8621 section 4.1.1). This also applies to conditions, orders
+    and summaries that depend on its thread. It needs feature level 6, and older nodes ignore it. A
+    principal needs the right r in the whole account.
     """
     @_builtins.property
     def filter(self) -> _search_pb2.MessageFilter:
@@ -104,7 +104,7 @@ class QueryMessagesRequest(_message.Message):
     """The view of each row's message. Unlike in other calls, the default is FULL."""
     include_snippets: _builtins.bool
     """Also returns the snippet of each row. A page then has at most 100 rows, and ends early if their
-    snippets take half of the deadline. Nodes before 0.7.0 return no snippets.
+    snippets take half of the deadline.
     """
     ids_only: _builtins.bool
     """Returns message_ids and thread_ids instead of rows, which is much faster, and allows a limit of
@@ -339,9 +339,7 @@ class ListQueryChangesRequest(_message.Message):
     with LIMIT_REACHED.
     """
     include_threads: _builtins.bool
-    """Also returns removed_thread_ids. A principal needs the right r in the whole account. Nodes
-    before 0.7.0 ignore it.
-    """
+    """Also returns removed_thread_ids. A principal needs the right r in the whole account."""
     @_builtins.property
     def read_options(self) -> _common_pb2.ReadOptions: ...
     @_builtins.property

@@ -30,7 +30,7 @@ class QueryServiceStub:
     costs about the same at any position and in a mailbox of any size. Building a list reads each of
     its messages only if it has a condition on text, headers, `saved`, `modseq_min` or `uid_set`, or
     is sorted by text whose keys the replica lacks. If the deadline passes first, the call fails with
-    DEADLINE_EXCEEDED and the next call continues the work. Servers before 0.6.0 return UNIMPLEMENTED.
+    DEADLINE_EXCEEDED and the next call continues the work.
     """
 
     def __init__(self, channel):
@@ -61,7 +61,7 @@ class QueryServiceServicer:
     costs about the same at any position and in a mailbox of any size. Building a list reads each of
     its messages only if it has a condition on text, headers, `saved`, `modseq_min` or `uid_set`, or
     is sorted by text whose keys the replica lacks. If the deadline passes first, the call fails with
-    DEADLINE_EXCEEDED and the next call continues the work. Servers before 0.6.0 return UNIMPLEMENTED.
+    DEADLINE_EXCEEDED and the next call continues the work.
     """
 
     def QueryMessages(self, request, context):
@@ -86,8 +86,7 @@ class QueryServiceServicer:
     def SortUids(self, request, context):
         """Sorts messages of a mailbox as IMAP SORT does (RFC 5256, RFC 5957). Unlike in QueryMessages,
         times are compared in whole seconds, text by the collation i;unicode-casemap, and ties are in
-        the order of the UIDs. Errors: MAILBOX_NOT_FOUND, UID_VALIDITY_MISMATCH. Servers before 0.7.0
-        return UNIMPLEMENTED.
+        the order of the UIDs. Errors: MAILBOX_NOT_FOUND, UID_VALIDITY_MISMATCH.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -124,7 +123,7 @@ class QueryService:
     costs about the same at any position and in a mailbox of any size. Building a list reads each of
     its messages only if it has a condition on text, headers, `saved`, `modseq_min` or `uid_set`, or
     is sorted by text whose keys the replica lacks. If the deadline passes first, the call fails with
-    DEADLINE_EXCEEDED and the next call continues the work. Servers before 0.6.0 return UNIMPLEMENTED.
+    DEADLINE_EXCEEDED and the next call continues the work.
     """
 
     @staticmethod

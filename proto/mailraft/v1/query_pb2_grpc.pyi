@@ -31,7 +31,7 @@ class QueryServiceStub:
     costs about the same at any position and in a mailbox of any size. Building a list reads each of
     its messages only if it has a condition on text, headers, `saved`, `modseq_min` or `uid_set`, or
     is sorted by text whose keys the replica lacks. If the deadline passes first, the call fails with
-    DEADLINE_EXCEEDED and the next call continues the work. Servers before 0.6.0 return UNIMPLEMENTED.
+    DEADLINE_EXCEEDED and the next call continues the work.
     """
 
     @_typing.overload
@@ -52,8 +52,7 @@ class QueryServiceStub:
     SortUids: _grpc.UnaryUnaryMultiCallable[_query_pb2.SortUidsRequest, _query_pb2.SortUidsResponse]
     """Sorts messages of a mailbox as IMAP SORT does (RFC 5256, RFC 5957). Unlike in QueryMessages,
     times are compared in whole seconds, text by the collation i;unicode-casemap, and ties are in
-    the order of the UIDs. Errors: MAILBOX_NOT_FOUND, UID_VALIDITY_MISMATCH. Servers before 0.7.0
-    return UNIMPLEMENTED.
+    the order of the UIDs. Errors: MAILBOX_NOT_FOUND, UID_VALIDITY_MISMATCH.
     """
 
 @_typing.type_check_only
@@ -62,7 +61,7 @@ class QueryServiceAsyncStub(QueryServiceStub):
     costs about the same at any position and in a mailbox of any size. Building a list reads each of
     its messages only if it has a condition on text, headers, `saved`, `modseq_min` or `uid_set`, or
     is sorted by text whose keys the replica lacks. If the deadline passes first, the call fails with
-    DEADLINE_EXCEEDED and the next call continues the work. Servers before 0.6.0 return UNIMPLEMENTED.
+    DEADLINE_EXCEEDED and the next call continues the work.
     """
 
     def __init__(self, channel: _aio.Channel) -> None: ...
@@ -80,8 +79,7 @@ class QueryServiceAsyncStub(QueryServiceStub):
     SortUids: _aio.UnaryUnaryMultiCallable[_query_pb2.SortUidsRequest, _query_pb2.SortUidsResponse]  # type: ignore[assignment]
     """Sorts messages of a mailbox as IMAP SORT does (RFC 5256, RFC 5957). Unlike in QueryMessages,
     times are compared in whole seconds, text by the collation i;unicode-casemap, and ties are in
-    the order of the UIDs. Errors: MAILBOX_NOT_FOUND, UID_VALIDITY_MISMATCH. Servers before 0.7.0
-    return UNIMPLEMENTED.
+    the order of the UIDs. Errors: MAILBOX_NOT_FOUND, UID_VALIDITY_MISMATCH.
     """
 
 class QueryServiceServicer(metaclass=_abc_1.ABCMeta):
@@ -89,7 +87,7 @@ class QueryServiceServicer(metaclass=_abc_1.ABCMeta):
     costs about the same at any position and in a mailbox of any size. Building a list reads each of
     its messages only if it has a condition on text, headers, `saved`, `modseq_min` or `uid_set`, or
     is sorted by text whose keys the replica lacks. If the deadline passes first, the call fails with
-    DEADLINE_EXCEEDED and the next call continues the work. Servers before 0.6.0 return UNIMPLEMENTED.
+    DEADLINE_EXCEEDED and the next call continues the work.
     """
 
     @_abc_1.abstractmethod
@@ -123,8 +121,7 @@ class QueryServiceServicer(metaclass=_abc_1.ABCMeta):
     ) -> _typing.Union[_query_pb2.SortUidsResponse, _abc.Awaitable[_query_pb2.SortUidsResponse]]:
         """Sorts messages of a mailbox as IMAP SORT does (RFC 5256, RFC 5957). Unlike in QueryMessages,
         times are compared in whole seconds, text by the collation i;unicode-casemap, and ties are in
-        the order of the UIDs. Errors: MAILBOX_NOT_FOUND, UID_VALIDITY_MISMATCH. Servers before 0.7.0
-        return UNIMPLEMENTED.
+        the order of the UIDs. Errors: MAILBOX_NOT_FOUND, UID_VALIDITY_MISMATCH.
         """
 
 def add_QueryServiceServicer_to_server(servicer: QueryServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

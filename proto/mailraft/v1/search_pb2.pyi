@@ -218,9 +218,7 @@ class MessageFilter(_message.Message):
 
     @_builtins.property
     def search(self) -> Global___SearchString:
-        """The message matches what a user has typed into a search box. Not allowed in ListMessages.
-        Nodes before 0.7.0 fail with BAD_FIELD.
-        """
+        """The message matches what a user has typed into a search box. Not allowed in ListMessages."""
 
     def __init__(
         self,
@@ -510,13 +508,11 @@ class SearchMessagesRequest(_message.Message):
     uids_only: _builtins.bool
     """Returns uid_ranges instead of messages. It requires mailbox_id, and ascending UID as the only
     sort key. One response then combines as many pages as can be read in half a second, each at its
-    own state; `state` and `served` belong to the last page. Nodes before 0.4.0 ignore this field
-    and return messages.
+    own state; `state` and `served` belong to the last page.
     """
     include_snippets: _builtins.bool
     """Also returns a snippet of each message. A page then has at most 100 messages, and ends once 4
-    MiB of them have been read for snippets. Fails with BAD_FIELD if uids_only is set. Nodes before
-    0.5.0 ignore this field and return the messages without snippets.
+    MiB of them have been read for snippets. Fails with BAD_FIELD if uids_only is set.
     """
     @_builtins.property
     def read_options(self) -> _common_pb2.ReadOptions: ...

@@ -84,16 +84,18 @@ class GatewayInstance(_message.Message):
     forwarded calls contain passwords, so roles other than router and node get METHOD_NOT_ALLOWED.
     """
     feature_level: _builtins.int
-    """The highest feature level that the gateway supports. It is 0 before release 0.8.0."""
+    """The highest feature level that the gateway supports. It is 0 if the gateway is too old to
+    report it.
+    """
     @_builtins.property
     def domains(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The domains in which the gateway maps user@domain to the account user, at most 1,000. It is
-        empty if that applies to every domain or to more than 1,000, and before release 0.6.0.
+        empty if that applies to every domain or to more than 1,000.
         """
 
     @_builtins.property
     def delivery(self) -> Global___GatewayDelivery:
-        """Absent before release 0.7.0."""
+        """It is absent if the gateway is too old to report it."""
 
     def __init__(
         self,
@@ -372,7 +374,7 @@ class ListGatewayListenersResponse(_message.Message):
     """How long the relay has been running. Gateways need a few seconds to find a new relay."""
     gateway_feature_level: _builtins.int
     """The lowest feature level among the gateways that have been connected in that time and have not
-    stopped, with or without a listener. Those before release 0.8.0 count as 6. 0 if there is none.
+    stopped, with or without a listener. Those that report no level count as 6. 0 if there is none.
     """
     @_builtins.property
     def addresses(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:

@@ -113,7 +113,7 @@ class SessionServiceServicer:
 
     def ReportSendingLimit(self, request, context):
         """Raises the alarm "sending-limit" for an account whose mail a gateway has refused. The alarm
-        names the account for an hour. Nodes before release 0.8.0 return UNIMPLEMENTED.
+        names the account for an hour.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

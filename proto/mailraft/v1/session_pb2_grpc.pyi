@@ -54,7 +54,7 @@ class SessionServiceStub:
     """Returns the result of a query to the relay that sent it. A late result is discarded."""
     ReportSendingLimit: _grpc.UnaryUnaryMultiCallable[_session_pb2.ReportSendingLimitRequest, _session_pb2.ReportSendingLimitResponse]
     """Raises the alarm "sending-limit" for an account whose mail a gateway has refused. The alarm
-    names the account for an hour. Nodes before release 0.8.0 return UNIMPLEMENTED.
+    names the account for an hour.
     """
     UnregisterGateway: _grpc.UnaryUnaryMultiCallable[_session_pb2.UnregisterGatewayRequest, _session_pb2.UnregisterGatewayResponse]
     """Records that a gateway has stopped, so that it is not reported as unreachable."""
@@ -78,7 +78,7 @@ class SessionServiceAsyncStub(SessionServiceStub):
     """Returns the result of a query to the relay that sent it. A late result is discarded."""
     ReportSendingLimit: _aio.UnaryUnaryMultiCallable[_session_pb2.ReportSendingLimitRequest, _session_pb2.ReportSendingLimitResponse]  # type: ignore[assignment]
     """Raises the alarm "sending-limit" for an account whose mail a gateway has refused. The alarm
-    names the account for an hour. Nodes before release 0.8.0 return UNIMPLEMENTED.
+    names the account for an hour.
     """
     UnregisterGateway: _aio.UnaryUnaryMultiCallable[_session_pb2.UnregisterGatewayRequest, _session_pb2.UnregisterGatewayResponse]  # type: ignore[assignment]
     """Records that a gateway has stopped, so that it is not reported as unreachable."""
@@ -135,7 +135,7 @@ class SessionServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_session_pb2.ReportSendingLimitResponse, _abc.Awaitable[_session_pb2.ReportSendingLimitResponse]]:
         """Raises the alarm "sending-limit" for an account whose mail a gateway has refused. The alarm
-        names the account for an hour. Nodes before release 0.8.0 return UNIMPLEMENTED.
+        names the account for an hour.
         """
 
     @_abc_1.abstractmethod

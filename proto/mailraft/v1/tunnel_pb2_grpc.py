@@ -49,9 +49,9 @@ class TunnelServiceServicer:
         like a separate call, with the certificate and metadata of the stream. The calls run
         concurrently, and each receives exactly one response, in any order.
 
-        The first response is `opened`. A server before 0.4.0 returns UNIMPLEMENTED and must be called
-        directly. The server stops reading requests while 64 calls are outstanding. When the client
-        half-closes the stream or the server shuts down, the outstanding calls are completed and
+        The first response is `opened`. A server without tunnels returns UNIMPLEMENTED and must be
+        called directly. The server stops reading requests while 64 calls are outstanding. When the
+        client half-closes the stream or the server shuts down, the outstanding calls are completed and
         `closed` is sent. If the stream ends without `closed`, its outstanding calls are cancelled and
         their outcome is unknown.
 

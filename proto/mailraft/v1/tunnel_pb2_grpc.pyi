@@ -39,9 +39,9 @@ class TunnelServiceStub:
     like a separate call, with the certificate and metadata of the stream. The calls run
     concurrently, and each receives exactly one response, in any order.
 
-    The first response is `opened`. A server before 0.4.0 returns UNIMPLEMENTED and must be called
-    directly. The server stops reading requests while 64 calls are outstanding. When the client
-    half-closes the stream or the server shuts down, the outstanding calls are completed and
+    The first response is `opened`. A server without tunnels returns UNIMPLEMENTED and must be
+    called directly. The server stops reading requests while 64 calls are outstanding. When the
+    client half-closes the stream or the server shuts down, the outstanding calls are completed and
     `closed` is sent. If the stream ends without `closed`, its outstanding calls are cancelled and
     their outcome is unknown.
 
@@ -58,9 +58,9 @@ class TunnelServiceAsyncStub(TunnelServiceStub):
     like a separate call, with the certificate and metadata of the stream. The calls run
     concurrently, and each receives exactly one response, in any order.
 
-    The first response is `opened`. A server before 0.4.0 returns UNIMPLEMENTED and must be called
-    directly. The server stops reading requests while 64 calls are outstanding. When the client
-    half-closes the stream or the server shuts down, the outstanding calls are completed and
+    The first response is `opened`. A server without tunnels returns UNIMPLEMENTED and must be
+    called directly. The server stops reading requests while 64 calls are outstanding. When the
+    client half-closes the stream or the server shuts down, the outstanding calls are completed and
     `closed` is sent. If the stream ends without `closed`, its outstanding calls are cancelled and
     their outcome is unknown.
 
@@ -80,9 +80,9 @@ class TunnelServiceServicer(metaclass=_abc_1.ABCMeta):
         like a separate call, with the certificate and metadata of the stream. The calls run
         concurrently, and each receives exactly one response, in any order.
 
-        The first response is `opened`. A server before 0.4.0 returns UNIMPLEMENTED and must be called
-        directly. The server stops reading requests while 64 calls are outstanding. When the client
-        half-closes the stream or the server shuts down, the outstanding calls are completed and
+        The first response is `opened`. A server without tunnels returns UNIMPLEMENTED and must be
+        called directly. The server stops reading requests while 64 calls are outstanding. When the
+        client half-closes the stream or the server shuts down, the outstanding calls are completed and
         `closed` is sent. If the stream ends without `closed`, its outstanding calls are cancelled and
         their outcome is unknown.
 
