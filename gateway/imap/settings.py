@@ -20,7 +20,7 @@ APPEND_MESSAGES_MAX = 256
 # A command that can succeed without the account of another owner waits this long for it.
 OWNER_TIMEOUT_S = 3.0
 INVALID_COMMANDS_MAX = (
-    20  # The connection is closed after more consecutive invalid commands than this.
+    20  # The connection is closed after more invalid commands than this since the last OK.
 )
 
 
