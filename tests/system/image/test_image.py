@@ -1,6 +1,7 @@
 """Builds the container image, and follows docs/containers.md with its files.
 
-That page says what this suite leaves untested.
+It builds the Containerfile with buildah on Debian 13 with conda-forge's Python, and runs the
+commands with `chroot` in separate namespaces. docs/before-production.md says what remains untested.
 """
 
 from __future__ import annotations
