@@ -10,6 +10,21 @@ caller. Two limits apply, and both adapt to the server (seat_limit.py):
 
 A call is refused only because of its own caller's queue. Only the thread of the event loop may use
 a queue. See docs/design/requests.md.
+
+These rules were rejected, because they gained nothing or did harm in a simulation or a cluster:
+
+- Starting with 64 seats, and doubling them while there is little delay. The delay shows a round
+  late, so some calls started and then expired.
+- Refusing earlier while the queue for seats grows. No more calls succeeded, and short peaks that
+  the server could have served were refused.
+- Reading eight times as many requests at once. Fewer calls succeeded on a saturated router.
+- Remembering that a quiet caller has recently been busy. Its protection already ends when its next
+  burst begins.
+- Removing at most half of the seats at once. It made no difference.
+- Delaying the refusal of an unread call until shortly before its deadline. A quiet caller gained
+  little, and far fewer of the busy caller's calls succeeded.
+- Estimating every wait from the recent rate of the queue. That rate falls during a failover, so
+  calls were refused that the new leader could have served.
 """
 
 from __future__ import annotations
