@@ -21,7 +21,7 @@ from mailraft.mime.parts import MimePart, parse_parts
 # Increase this whenever extract_searchable_text returns a different text for any message, including
 # through a change of the MIME parser or of folding. Nodes then rebuild their search index.
 # That reads all of cold storage, so a change that only adds text to rare messages leaves the
-# rebuild to the operator, with a note in docs/upgrade.md.
+# rebuild to the operator, with a note in CHANGELOG.md.
 TEXT_VERSION = 1
 
 # Only the beginning of a message is searched. Large messages are mostly attachments.

@@ -26,7 +26,7 @@ This page describes the package `mailraft.v1`. [api.md](../api.md) explains it b
 
 The page assumes servers of release 0.8.0 or later. An older server may ignore a field, leave it
 unset, or reject a call with UNIMPLEMENTED or BAD_FIELD, so
-[upgrade it](../upgrade.md#releases-before-080) first.
+[upgrade it](../upgrade.md#before-you-upgrade) first.
 """
 INTRODUCTIONS = {
     CallGroup.CORE: "A mail application needs only these. [Build an inbox](../inbox.md) uses them.",
