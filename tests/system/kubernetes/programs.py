@@ -29,7 +29,7 @@ def build_search_path() -> str:
 def find_program(name: str) -> str:
     """Return the path of a program."""
     path = shutil.which(name, path=build_search_path())
-    assert path, f"{name} is neither in KUBERNETES_BIN nor on PATH; see docs/kubernetes.md"
+    assert path, f"{name} is neither in KUBERNETES_BIN nor on PATH; see CONTRIBUTING.md"
     return path
 
 
