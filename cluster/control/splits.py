@@ -45,6 +45,12 @@ The controller, the nodes and the backup tools together keep a split safe with t
   prevented: The archive is reported as complete without the child's mail.
 - A restore uses only the slots that both the backup's map and the replayed state give to a shard.
   Failure prevented: Foreign rows revive a deleted account or alias.
+
+These alternatives were rejected:
+
+- Moving slots between existing shards would change blob IDs, break the order of incarnations, and
+  need a handover between two Raft groups. The price of forking is that shards cannot be merged.
+- A fork from a snapshot would have to catch up with the log, and would start again after a restart.
 """
 
 from __future__ import annotations

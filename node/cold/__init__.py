@@ -26,4 +26,15 @@ These rules keep every body readable:
 disasters BUCKET=1` and `make sim BUCKET=1` run all of cold storage against a faulty bucket, with
 suspended leaders and forced recoveries. `make cold-mutants` shows that they fail when a rule is
 removed.
+
+These alternatives were rejected:
+
+- Sweeping every object without a record is safe within one history, if the listing precedes a
+  linearizable read. It destroys mail once a cluster is rolled back from disk snapshots.
+- A lease on the bucket cannot stop a request that was already sent.
+- One object for each body would make deletion immediate, but costs a request for each mail.
+- Backups that refer to packs would be smaller, but each deletion would have to consult every backup
+  store.
+- A recall by each replica on its own would avoid the log traffic, but a pack could then be deleted
+  only after every replica had finished, including those that are down.
 """

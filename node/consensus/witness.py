@@ -48,6 +48,15 @@ witness, and a damaged one is quarantined and rebuilt like any replica.
 A witness is never promoted in place. That would keep three voters throughout, but would have to
 install a snapshot beneath a log that is already acknowledged, and a replica's kind would depend on
 an uncommitted configuration.
+
+These alternatives were rejected:
+
+- A witness that stores only votes or terms may know of an acknowledged entry that no running node
+  has.
+- A witness without bodies would save bandwidth, but while a full replica lags or is down, an
+  acknowledged message would exist on one disk.
+- A witness that never leads would have to send entries to a candidate outside of any term, which is
+  a second replication protocol with its own proof.
 """
 
 from __future__ import annotations

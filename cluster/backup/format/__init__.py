@@ -20,4 +20,11 @@ All clusters share the second group:
 
 Before any encryption, each of these files begins with `mailraft-backup FORMAT KIND SHA256`, so that
 corruption is detected.
+
+A checksum cannot show that a file is gone, so another file must refer to it. A manifest lists its
+chunks, a catalog lists the manifests, the name of each log segment refers to its predecessor, and
+the head file has the end of the log.
+
+An index of all segments was rejected, because every segment would rewrite it. No evidence can
+reveal that the whole store was replaced with an older copy, or that the service has stopped.
 """

@@ -7,6 +7,12 @@ These rules keep the replicas of an installed shard identical, and acknowledged 
   attempt would overwrite.
 - Each attempt supersedes the earlier ones, which may install another state. A shard runs only after
   one attempt has installed it on all of its nodes.
+
+These alternatives were rejected:
+
+- Forcing one replica, and letting the others receive snapshots, would leave each shard with a
+  single copy for longer than the restore takes.
+- Merging shards would change blob IDs, which are positions in a shard's log.
 """
 
 from __future__ import annotations
