@@ -21,15 +21,16 @@ PAGE = """# Roles
 {generated}
 
 This table lists the RPCs that each role may call. The role of a certificate is the organizational
-unit (OU) of its subject ([certificates](../certificates.md)). An RPC that is not listed is denied to all
-roles. A router forwards each call with the role of its caller. Nodes serve all services, and
+unit (OU) of its subject ([certificates](../certificates.md)). An RPC that is not listed is denied
+to all roles. A router forwards each call with the role of its caller. Nodes serve all services, and
 routers serve those of `mailraft.v1` and `grpc`.
 """
 HEADERS = ("service", "calls", "roles")
 LIMITS = """## Permissions, scopes and rights
 
-These are the RPCs of the role `service`. A [limited certificate](../certificates.md#limit-a-service)
-needs one of the marked permissions. The column `default` is for a certificate without
+These are the RPCs of the role `service`. A
+[limited certificate](../certificates.md#limit-a-service) needs one of the marked permissions. The
+column `default` is for a certificate without
 `--permissions`, and the permission `all` allows every row. Some requests need further permissions:
 UpdateOutOfOffice needs `read` and `send` too, as does every change of a Sieve script.
 

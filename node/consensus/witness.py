@@ -49,6 +49,9 @@ A witness is never promoted in place. That would keep three voters throughout, b
 install a snapshot beneath a log that is already acknowledged, and a replica's kind would depend on
 an uncommitted configuration.
 
+When the disk of a witness is full, the leader rejects new mail instead of acknowledging mail that
+would soon have one copy.
+
 These alternatives were rejected:
 
 - A witness that stores only votes or terms may know of an acknowledged entry that no running node
