@@ -31,6 +31,7 @@ BENCHES = {
     "load": ("load.run", "a load test while a node is killed, one is added and a shard splits"),
     "many-shards": ("growth.many_shards", "the start time and idle cost of 1,024 shards"),
     "micro": ("micro.run", "CPU time of each layer of a delivery (30 seconds)"),
+    "mix": ("load.mix", "latency and saturation of the realistic mix at shares of the capacity"),
     "neighbours": ("neighbours.run", "the latency of a quiet user beside each of 13 busy ones"),
     "overload": ("load.overload", "successful calls and latency at up to twice the capacity"),
     "pop3": ("pop3", "memory and event loop time of POP3 for 100,000 messages"),

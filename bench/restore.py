@@ -145,6 +145,14 @@ def report(costs: dict[str, list[RestoreCost]]) -> None:
             print(f"aim: {SPEEDUP_AIM} times as fast as 1.0.0: {'met' if is_met else 'missed'}")
 
 
+def format_summary(costs: Sequence[RestoreCost]) -> str:
+    rates = [each.mail_bytes / MIB / each.wall_s for each in costs]
+    return (
+        f"A restore of {costs[0].mail_bytes / MIB:,.0f} MiB of mail into {NODES} nodes ran at "
+        f"{median(rates):.0f} MiB/s ({min(rates):.0f} to {max(rates):.0f} in {len(rates)} rounds)."
+    )
+
+
 def main(arguments: Sequence[str]) -> int:
     """Run the benchmark and print its report."""
     parser = argparse.ArgumentParser(prog="bench restore", description=__doc__)
@@ -168,4 +176,6 @@ def main(arguments: Sequence[str]) -> int:
             for name in pairing.order_for_round(programs, number):
                 costs[name].append(measure(programs[name], directory / "restored", store))
     report(costs)
+    provenance = figures.format_provenance(f"make bench NAME=restore MEGABYTES={parsed.megabytes}")
+    figures.write("restore", [provenance, "", format_summary(costs["this"])])
     return 0

@@ -242,6 +242,7 @@ ROWS: dict[str, list[Panel]] = {
                 f"({_GATEWAY}_certificate_expiry_timestamp_seconds) - time()",
             },
         ),
+        Panel("Saturation", "percentunit", {"{{instance}}": "mailraft_saturation_ratio"}),
         Panel("Event loop lag", "s", {"{{instance}}": "mailraft_loop_lag_seconds"}),
         Panel("Clock skew", "s", {"{{instance}}": "mailraft_clock_skew_seconds"}),
         Panel(

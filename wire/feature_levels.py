@@ -535,6 +535,7 @@ UNGATED: Mapping[str, str] = MappingProxyType(
         "mailraft.internal.v1.ReportResponse.last_backup_time_ms": "it is only displayed",
         "mailraft.internal.v1.BackupService.RecordStatus": "the status only raises alarms",
         "mailraft.internal.v1.ReportResponse.backup_status": "it only raises alarms",
+        "mailraft.internal.v1.ReportResponse.saturation_percent": "it is only displayed",
         "mailraft.v1.AdminService.PollAlarms": "without it, a gateway mails no alarms",
         "mailraft.v1.AdminService.ReportRelayProblem": "it only raises an alarm",
         "mailraft.v1.AdminService.ReportCertificates": "it only raises alarms",

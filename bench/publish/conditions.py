@@ -50,7 +50,6 @@ def list_missing(benchmarks: Collection[PublishedBenchmark]) -> list[str]:
         nats_jetstream,
         postgres,
     )
-    from bench.jmap import cyrus
     from bench.links import network
     from bench.sieve import PIGEONHOLE
 
@@ -61,7 +60,6 @@ def list_missing(benchmarks: Collection[PublishedBenchmark]) -> list[str]:
         "nats": nats_jetstream.NatsServer().missing(),
         "dovecot": dovecot.DovecotServer().missing(),
         "xapian": dovecot_plugins.IndexedDovecot().missing(),
-        "cyrus": cyrus.find_missing_requirement(cyrus.get_root()),
         "links": network.find_missing(),
         "pop3": "" if Path("/usr/lib/dovecot/pop3").exists() else "dovecot-pop3d",
         "pigeonhole": "" if PIGEONHOLE.exists() else "dovecot-sieve",

@@ -81,6 +81,7 @@ def _build_node_status(
     observed: ClusterObservation, node: cluster_pb2.Node, replicas: int, leaders: int
 ) -> cluster_pb2.NodeStatus:
     report = observed.reports.get(node.id, control_pb2.ReportResponse())
+    has_saturation = report.HasField("saturation_percent")
     return cluster_pb2.NodeStatus(
         node=node,
         reachable=observed.is_reachable(node.id),
@@ -95,6 +96,7 @@ def _build_node_status(
         feature_level=report.feature_level,
         flush_ms=report.flush_ms,
         round_trips=list_round_trips(observed, node.id),
+        saturation_percent=report.saturation_percent if has_saturation else None,
     )
 
 

@@ -42,6 +42,7 @@ from mailraft.cluster.process.settings.fields import find_missing_web_module, re
 from mailraft.common import file_status
 from mailraft.common.extras import format_install_command
 from mailraft.common.pins import list_pinned_packages
+from mailraft.common.saturation import process_saturation
 from mailraft.router.core.placeholder_map import make_placeholder_map
 from mailraft.v1 import cluster_pb2
 from mailraft.wire import tracing
@@ -460,7 +461,7 @@ async def _serve(
         _freeze_startup_objects()
         serving = True
         log.info("serving", address=address)
-        async with _monitor_certificates(credentials, server):
+        async with _monitor_certificates(credentials, server), process_saturation.run():
             failure = await _wait_for_stop_or_failure(stop, server.failed)
         serving = False
         if failure is not None:

@@ -1,4 +1,4 @@
-"""The metrics about the readiness, the memory and the certificates of a process."""
+"""The metrics about the readiness, the load, the memory and the certificates of a process."""
 
 from __future__ import annotations
 
@@ -13,6 +13,7 @@ from mailraft.cluster.process.certificate_monitor import (
     read_cluster_certificates,
     summarize_mail_certificate,
 )
+from mailraft.common.saturation import WINDOW_S, SaturationMeter, process_saturation
 from mailraft.wire.credentials import AnyCredentials, Credentials
 from mailraft.wire.fairness.usage import CALLERS_MAX, OTHER_CALLERS, UsageLedger, process_usage
 from mailraft.wire.memory import MemoryBudget, process_budget
@@ -43,6 +44,7 @@ class ProcessCollector(Collector):
     def collect(self) -> Iterator[Metric]:
         yield from collect_memory(process_budget)
         yield from collect_callers(process_usage)
+        yield collect_saturation(process_saturation)
         yield GaugeMetricFamily(
             "mailraft_ready",
             "1 while the process passes all checks of /readyz.",
@@ -99,6 +101,18 @@ class MailCertificateCollector(Collector):
             warning.add_metric([file], compute_warning_ms(summarize_mail_certificate(each)) / 1000)
         yield expiry
         yield warning
+
+
+def collect_saturation(meter: SaturationMeter) -> Metric:
+    """Report how much of its capacity the process uses."""
+    family = GaugeMetricFamily(
+        "mailraft_saturation_ratio",
+        f"Backlog of the event loop in the last {WINDOW_S:g} seconds, from 0 in an idle process to "
+        "nearly 1 at its capacity. Unlike CPU usage, it shows how much capacity is left.",
+    )
+    if meter.ratio is not None:
+        family.add_metric([], meter.ratio)
+    return family
 
 
 def collect_callers(usage: UsageLedger) -> Iterator[Metric]:

@@ -11,6 +11,7 @@ from typing import Any
 
 import grpc
 
+from mailraft.common.saturation import process_saturation
 from mailraft.internal.v1 import control_pb2, control_pb2_grpc
 from mailraft.node.admin.backup_status import BackupStatusFile
 from mailraft.node.admin.cold_storage import ColdState
@@ -115,6 +116,7 @@ class ControlService(control_pb2_grpc.ControlServiceServicer):
             clock_ahead_ms=self._clocks.skew_ms(),
             monotonic_ms=int(now_s() * 1000),
             loop_lag_ms=self._lag.worst_ms,
+            saturation_percent=process_saturation.percent,
             flush_ms=self._runtime.flush_ms,
             voting=voting,
             repairing=self._repairs.quarantine_reason,

@@ -55,6 +55,7 @@ async def top(
 ) -> None:
     """Show a live view of nodes, shards, load, callers, jobs and alarms.
 
+    The saturation shows how close each process is to its capacity, and the highest come first.
     Call rates, latencies, flush times and callers come from the /metrics endpoints of the processes
     (see --metrics). With -o json, or if the output is not a terminal, the view is printed once.
     Stop with Ctrl-C.

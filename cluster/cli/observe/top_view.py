@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass
+from itertools import islice
 
 from rich.console import Group, RenderableType
 from rich.panel import Panel
@@ -21,6 +22,9 @@ from mailraft.v1 import admin_pb2, cluster_pb2, job_pb2
 SHARD_ROWS_MAX = 24
 JOB_ROWS_MAX = 8
 CALLER_ROWS_MAX = 8
+SATURATED_PROCESSES_MAX = 6
+# The sizing guide recommends more capacity from this saturation on.
+SATURATION_HIGH_PERCENT = 60
 _ROUTER_NAME = re.compile(r"router(-\d+)?")
 _COLOURS = {"OK": "green", "DEGRADED": "yellow", "UNAVAILABLE": "red"}
 
@@ -70,6 +74,7 @@ def to_json(snapshot: TopSnapshot) -> dict[str, object]:
             for each in cluster.nodes
         ],
         "router": _summarize_load(snapshot.router_load),
+        "saturation_percent": _list_saturations(snapshot),
         "callers": [asdict(each) for each in _list_callers(snapshot)],
         "shards": [
             describe.shard_to_json(cluster, each, snapshot.dominant_accounts)
@@ -88,7 +93,8 @@ def render(snapshot: TopSnapshot) -> RenderableType:
         f"  {cluster.summary.partition(' ')[2]}",
     )
     router = Text(_format_router_line(snapshot.router_load))
-    parts: list[RenderableType] = [head, router, _render_nodes(snapshot), _render_shards(snapshot)]
+    parts: list[RenderableType] = [head, router, _render_saturations(snapshot)]
+    parts += [_render_nodes(snapshot), _render_shards(snapshot)]
     if callers := _list_callers(snapshot):
         parts.append(_render_callers(callers))
     if snapshot.dominant_accounts:
@@ -121,6 +127,29 @@ def _format_router_line(interval: ScrapeInterval | None) -> str:
     if load is None:
         return "router: no metrics (see --metrics)"
     return f"router: {load['calls_per_s']:.0f} calls/s, p99 {load['p99_ms']:.1f} ms"
+
+
+def _list_saturations(snapshot: TopSnapshot) -> dict[str, int]:
+    """Return the saturation of each process that has reported one, in descending order."""
+    percents = {}
+    for each in snapshot.cluster.nodes:
+        if each.reachable and each.HasField("saturation_percent"):
+            percents[each.node.name] = each.saturation_percent
+    for process, load in snapshot.load.items():
+        if "mailraft_saturation_ratio" in load.after.samples:
+            percents[process] = round(100 * load.after.total("mailraft_saturation_ratio"))
+    return dict(sorted(percents.items(), key=lambda each: each[1], reverse=True))
+
+
+def _render_saturations(snapshot: TopSnapshot) -> RenderableType:
+    percents = _list_saturations(snapshot)
+    items = []
+    for process, percent in islice(percents.items(), SATURATED_PROCESSES_MAX):
+        colour = "yellow" if percent >= SATURATION_HIGH_PERCENT else ""
+        items.append(Text(f"{sanitize(process)} {percent}%", colour))
+    if hidden := len(percents) - len(items):
+        items.append(Text(f"{hidden} more"))
+    return Text.assemble("saturation: ", Text(", ").join(items) or "not reported")
 
 
 def _render_nodes(snapshot: TopSnapshot) -> RenderableType:

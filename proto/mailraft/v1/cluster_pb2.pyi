@@ -803,6 +803,7 @@ class NodeStatus(_message.Message):
     FLUSH_MS_FIELD_NUMBER: _builtins.int
     FEATURE_LEVEL_FIELD_NUMBER: _builtins.int
     ROUND_TRIPS_FIELD_NUMBER: _builtins.int
+    SATURATION_PERCENT_FIELD_NUMBER: _builtins.int
     reachable: _builtins.bool
     """Whether the node has responded recently, and how long ago it last did."""
     heard_age_ms: _builtins.int
@@ -824,6 +825,10 @@ class NodeStatus(_message.Message):
     """
     feature_level: _builtins.int
     """The highest feature level that the node's release supports. 0 if it was not reported."""
+    saturation_percent: _builtins.int
+    """The backlog of the node's event loop in the last ten seconds, from 0 on an idle node to nearly
+    100 at its capacity. Absent if it was not reported.
+    """
     @_builtins.property
     def node(self) -> Global___Node: ...
     @_builtins.property
@@ -846,12 +851,15 @@ class NodeStatus(_message.Message):
         flush_ms: _builtins.int = ...,
         feature_level: _builtins.int = ...,
         round_trips: _abc.Iterable[Global___PeerRoundTrip] | None = ...,
+        saturation_percent: _builtins.int | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["node", b"node"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_saturation_percent", b"_saturation_percent", "node", b"node", "saturation_percent", b"saturation_percent"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["clock_ahead_ms", b"clock_ahead_ms", "disk_free_bytes", b"disk_free_bytes", "disk_total_bytes", b"disk_total_bytes", "disk_used_bytes", b"disk_used_bytes", "feature_level", b"feature_level", "flush_ms", b"flush_ms", "heard_age_ms", b"heard_age_ms", "leaders", b"leaders", "loop_lag_ms", b"loop_lag_ms", "node", b"node", "reachable", b"reachable", "replicas", b"replicas", "round_trips", b"round_trips"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_saturation_percent", b"_saturation_percent", "clock_ahead_ms", b"clock_ahead_ms", "disk_free_bytes", b"disk_free_bytes", "disk_total_bytes", b"disk_total_bytes", "disk_used_bytes", b"disk_used_bytes", "feature_level", b"feature_level", "flush_ms", b"flush_ms", "heard_age_ms", b"heard_age_ms", "leaders", b"leaders", "loop_lag_ms", b"loop_lag_ms", "node", b"node", "reachable", b"reachable", "replicas", b"replicas", "round_trips", b"round_trips", "saturation_percent", b"saturation_percent"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__saturation_percent: _TypeAlias = _typing.Literal["saturation_percent"]  # noqa: Y015
+    _WhichOneofArgType__saturation_percent: _TypeAlias = _typing.Literal["_saturation_percent", b"_saturation_percent"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__saturation_percent) -> _WhichOneofReturnType__saturation_percent | None: ...
 
 Global___NodeStatus: _TypeAlias = NodeStatus  # noqa: Y015
 

@@ -180,6 +180,18 @@ async def test_status_reports_failed_nodes(cluster: LocalCluster) -> None:
     assert {replica["state"] for each in shards for replica in each["replicas"]} == {"unknown"}
 
 
+@pytest.mark.slow
+async def test_top_shows_the_saturation_of_real_processes(cluster: LocalCluster) -> None:
+    """The nodes report it to the controller, and a router in its metrics."""
+    shell = Shell(cluster)
+    arguments = ("top", "--metrics", f"router={cluster.metrics_address('router')}")
+    percents = {}
+    async with asyncio.timeout(DEADLINE_S):
+        while not percents.keys() >= {"n1", "n2", "n3", "router"}:
+            percents = (await shell.json(*arguments))["saturation_percent"]
+    assert all(0 <= each <= 100 for each in percents.values())
+
+
 async def _wait_for_status(shell: Shell, status: str) -> Any:
     """Poll `cluster status` until it reports the given status, and return that output."""
     async with asyncio.timeout(DEADLINE_S):

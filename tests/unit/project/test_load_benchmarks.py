@@ -1,4 +1,4 @@
-"""Tests of the verdicts, reports and methods of the benchmarks load, overload and neighbours."""
+"""Tests of the verdicts, reports and methods of the benchmarks load, mix, overload and others."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from unittest import mock
 
 import pytest
 from bench import figures
-from bench.load import command, events, overload, run
+from bench.load import command, events, mix, overload, run
 from bench.load.events import ClusterEvent
 from bench.load.intervals import IntervalLoad, LoadInterval
 from bench.load.overload import OverloadRound, OverloadSeries, OverloadStep, format_report
@@ -244,6 +244,13 @@ async def test_a_capacity_with_failed_calls_is_rejected() -> None:
         await build_series(mock.Mock(), read).measure([2], rounds=1)
 
 
+def build_mix_report() -> list[str]:
+    """Return the report of two loads with one round each."""
+    samples = [RequestSample("read", 7, 0, ""), RequestSample("read", 89, 0, "")]
+    interval = mix.MixInterval(LoadInterval(0, 1, samples=samples), 87, 40, 10)
+    return mix.format_report({each: [mix.MixRound(interval, 2 / each)] for each in (0.25, 0.5)})
+
+
 @pytest.mark.slow
 def test_reports_can_be_published(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The page and the plots find their cells, so that publishing cannot fail after a long run."""
@@ -254,6 +261,7 @@ def test_reports_can_be_published(tmp_path: Path, monkeypatch: pytest.MonkeyPatc
     reports = {
         "load": build_report().format_lines(),
         "overload": format_report([build_step(8, rejected=12)], 2),
+        "mix": build_mix_report(),
     }
     for name, lines in reports.items():
         heading = [figures.format_provenance(name), f"{CONDITIONS_LABEL}: 0.", ""]
@@ -262,6 +270,8 @@ def test_reports_can_be_published(tmp_path: Path, monkeypatch: pytest.MonkeyPatc
     assert "8 of 20" in plots.draw(RecordedResult("overload"))
     page = pages.render_pages()[figures.ROOT / "docs/figures.md"]
     assert "| requests | 2,400 |" in page
+    assert "| 0.5 × | 2 (2–2) | 0.50 | 87 (87–87) | 40 (40–40) | 10 (10–10) |" in page
+    assert "| read | 7 / 89 | 7 / 89 |" in page
     assert "0 of its 2,400 requests were writes.\nThe run ended within its time limit" in page
     assert "| 2 × | 20 | 8 |" in page
 

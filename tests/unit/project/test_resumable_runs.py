@@ -160,10 +160,10 @@ def test_a_changed_result_outdates_its_pages_and_plot(tree):
 def test_the_page_names_a_benchmark_without_a_result():
     """The section of that benchmark and the list of sources both say so."""
     shutil.copytree(RESULTS, figures.RESULTS, dirs_exist_ok=True)
-    (figures.RESULTS / "jmap.md").unlink(missing_ok=True)
+    (figures.RESULTS / "restore.md").unlink(missing_ok=True)
     page = pages.render_pages()[ROOT / "docs/figures.md"]
-    assert "The benchmark `jmap` has no published result yet." in page
-    assert "`jmap`" in page.partition("| not measured yet |")[2]
+    assert "The benchmark `restore` has no published result yet." in page
+    assert "`restore`" in page.partition("| not measured yet |")[2]
 
 
 @pytest.mark.slow

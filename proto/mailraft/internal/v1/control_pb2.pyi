@@ -126,6 +126,7 @@ class ReportResponse(_message.Message):
     LIMITED_ACCOUNTS_FIELD_NUMBER: _builtins.int
     FULL_SUPPRESSION_LISTS_FIELD_NUMBER: _builtins.int
     MONOTONIC_MS_FIELD_NUMBER: _builtins.int
+    SATURATION_PERCENT_FIELD_NUMBER: _builtins.int
     node_id: _builtins.int
     version: _builtins.str
     feature_level: _builtins.int
@@ -173,6 +174,8 @@ class ReportResponse(_message.Message):
     """Changes whenever `replicas` does. 0 before release 0.8.0."""
     monotonic_ms: _builtins.int
     """The node's monotonic clock. 0 before release 1.0.0."""
+    saturation_percent: _builtins.int
+    """See NodeStatus.saturation_percent."""
     @_builtins.property
     def replicas(self) -> _containers.RepeatedCompositeFieldContainer[Global___ReplicaReport]:
         """Empty if `replicas_version` is not 0 and equals the request's `known_replicas_version`."""
@@ -252,14 +255,20 @@ class ReportResponse(_message.Message):
         limited_accounts: _abc.Iterable[_builtins.str] | None = ...,
         full_suppression_lists: _abc.Iterable[_builtins.str] | None = ...,
         monotonic_ms: _builtins.int = ...,
+        saturation_percent: _builtins.int | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_disk_reserve_bytes", b"_disk_reserve_bytes", "backup_status", b"backup_status", "clocks", b"clocks", "disk_reserve_bytes", b"disk_reserve_bytes", "voting", b"voting"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_disk_reserve_bytes", b"_disk_reserve_bytes", "_saturation_percent", b"_saturation_percent", "backup_status", b"backup_status", "clocks", b"clocks", "disk_reserve_bytes", b"disk_reserve_bytes", "saturation_percent", b"saturation_percent", "voting", b"voting"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_disk_reserve_bytes", b"_disk_reserve_bytes", "address", b"address", "auto_rebalance", b"auto_rebalance", "backup_status", b"backup_status", "clock_ahead_ms", b"clock_ahead_ms", "clocks", b"clocks", "cold_problem", b"cold_problem", "cold_shared_shards", b"cold_shared_shards", "cold_stall_cause", b"cold_stall_cause", "cold_stalled_shards", b"cold_stalled_shards", "damage", b"damage", "damaged_replicas", b"damaged_replicas", "disk_device", b"disk_device", "disk_free_bytes", b"disk_free_bytes", "disk_full", b"disk_full", "disk_live_bytes", b"disk_live_bytes", "disk_reclaiming", b"disk_reclaiming", "disk_reserve_bytes", b"disk_reserve_bytes", "disk_total_bytes", b"disk_total_bytes", "disk_used_bytes", b"disk_used_bytes", "epoch", b"epoch", "feature_level", b"feature_level", "flush_ms", b"flush_ms", "full_suppression_lists", b"full_suppression_lists", "kept_copies", b"kept_copies", "last_backup_time_ms", b"last_backup_time_ms", "limited_accounts", b"limited_accounts", "loop_lag_ms", b"loop_lag_ms", "monotonic_ms", b"monotonic_ms", "node_id", b"node_id", "repairing", b"repairing", "replicas", b"replicas", "replicas_version", b"replicas_version", "version", b"version", "voting", b"voting"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_disk_reserve_bytes", b"_disk_reserve_bytes", "_saturation_percent", b"_saturation_percent", "address", b"address", "auto_rebalance", b"auto_rebalance", "backup_status", b"backup_status", "clock_ahead_ms", b"clock_ahead_ms", "clocks", b"clocks", "cold_problem", b"cold_problem", "cold_shared_shards", b"cold_shared_shards", "cold_stall_cause", b"cold_stall_cause", "cold_stalled_shards", b"cold_stalled_shards", "damage", b"damage", "damaged_replicas", b"damaged_replicas", "disk_device", b"disk_device", "disk_free_bytes", b"disk_free_bytes", "disk_full", b"disk_full", "disk_live_bytes", b"disk_live_bytes", "disk_reclaiming", b"disk_reclaiming", "disk_reserve_bytes", b"disk_reserve_bytes", "disk_total_bytes", b"disk_total_bytes", "disk_used_bytes", b"disk_used_bytes", "epoch", b"epoch", "feature_level", b"feature_level", "flush_ms", b"flush_ms", "full_suppression_lists", b"full_suppression_lists", "kept_copies", b"kept_copies", "last_backup_time_ms", b"last_backup_time_ms", "limited_accounts", b"limited_accounts", "loop_lag_ms", b"loop_lag_ms", "monotonic_ms", b"monotonic_ms", "node_id", b"node_id", "repairing", b"repairing", "replicas", b"replicas", "replicas_version", b"replicas_version", "saturation_percent", b"saturation_percent", "version", b"version", "voting", b"voting"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__disk_reserve_bytes: _TypeAlias = _typing.Literal["disk_reserve_bytes"]  # noqa: Y015
     _WhichOneofArgType__disk_reserve_bytes: _TypeAlias = _typing.Literal["_disk_reserve_bytes", b"_disk_reserve_bytes"]  # noqa: Y015
+    _WhichOneofReturnType__saturation_percent: _TypeAlias = _typing.Literal["saturation_percent"]  # noqa: Y015
+    _WhichOneofArgType__saturation_percent: _TypeAlias = _typing.Literal["_saturation_percent", b"_saturation_percent"]  # noqa: Y015
+    @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__disk_reserve_bytes) -> _WhichOneofReturnType__disk_reserve_bytes | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__saturation_percent) -> _WhichOneofReturnType__saturation_percent | None: ...
 
 Global___ReportResponse: _TypeAlias = ReportResponse  # noqa: Y015
 

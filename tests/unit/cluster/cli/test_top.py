@@ -23,7 +23,7 @@ from mailraft.cluster.control.overview import build_overview
 from mailraft.cluster.ops.metrics import Scrape, ScrapeInterval, parse, scrape
 from mailraft.cluster.ops.status import ClusterStatus
 from mailraft.cluster.process.probes import ProbeServer
-from mailraft.cluster.process.process_metrics import collect_callers
+from mailraft.cluster.process.process_metrics import collect_callers, collect_saturation
 from mailraft.v1 import job_pb2
 from mailraft.wire.credentials import Insecure
 from mailraft.wire.fairness.usage import UsageLedger
@@ -94,6 +94,28 @@ def test_callers_that_are_refused_come_first() -> None:
         ["service/busy", "router", "500", "0", "6", "0"],
     ]
     assert top_view.to_json(snapshot)["callers"][0]["refusals_per_s"] == 15
+
+
+def test_the_most_saturated_processes_come_first() -> None:
+    """Nodes need no --metrics. An older node, a silent one and a new process have no value."""
+    observed = with_silent_node(make_observation(), 3)
+    observed.reports[1].saturation_percent = 0
+    observed.reports[3].saturation_percent = 99
+
+    def scrape_meter(ratio: float | None) -> ScrapeInterval:
+        registry = SimpleNamespace(
+            collect=lambda: [collect_saturation(SimpleNamespace(ratio=ratio))]
+        )
+        return ScrapeInterval(Scrape(), Scrape(1.0, parse(generate_latest(registry).decode())))
+
+    load = {"router": scrape_meter(0.644), "gateway": scrape_meter(None)}
+    snapshot = TopSnapshot(ClusterStatus(build_overview(observed)), (), load)
+    assert "\nsaturation: router 64%, n1 0%\n" in render_text(snapshot)
+    assert top_view.to_json(snapshot)["saturation_percent"] == {"router": 64, "n1": 0}
+    load |= {f"g{number}": scrape_meter(number / 10) for number in range(1, 7)}
+    line = "saturation: router 64%, g6 60%, g5 50%, g4 40%, g3 30%, g2 20%, 2 more"
+    assert line in render_text(snapshot).splitlines()
+    assert "saturation: not reported" in render_text(build_snapshot()).splitlines()
 
 
 def test_missing_records_are_not_counted_as_errors() -> None:
