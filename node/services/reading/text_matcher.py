@@ -1,14 +1,15 @@
 """Decides whether messages match a filter by reading their text.
 
-A worker thread parses the messages in batches. On a busy node, its result waits for an iteration of
-the event loop, which takes far longer than parsing one message.
+A worker thread decompresses and parses the messages in batches. On a busy node, its result waits
+for an iteration of the event loop, which takes far longer than that work does for one message.
 """
 
 from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from functools import partial
 from typing import NamedTuple
 
 from mailraft.internal.v1 import record_pb2
@@ -25,13 +26,12 @@ from mailraft.wire import errors
 # Searching up to this much is faster than dispatching it to a worker thread.
 INLINE_MAX_BYTES = 8 * 1024
 # A batch ends with the message that reaches this size, so it occupies its thread only briefly.
-BATCH_MAX_BYTES = 512 * 1024
+BATCH_MAX_BYTES = 2 * 1024 * 1024
 
 
 class _UnparsedText(NamedTuple):
-    record: record_pb2.MessageRecord
-    raw: bytes
-    header_charset: str | None  # This is set if `raw` is the stored header of a cold message.
+    size_bytes: int
+    parse: Callable[[], message_text.SearchableText]  # Any thread may call this.
 
 
 class TextMatcher:
@@ -71,7 +71,7 @@ class TextMatcher:
         """
         until_s = time.monotonic() + within_s
         await self._look_up(records)
-        texts: list[_UnparsedText] = []
+        texts: list[tuple[record_pb2.MessageRecord, _UnparsedText]] = []
         size_bytes = 0
         count = 0
         for record in records:
@@ -80,10 +80,11 @@ class TextMatcher:
                 break
             count += 1
             if text := await self._read_if_undecided(record):
-                texts.append(text)
-                size_bytes += len(text.raw)
+                texts.append((record, text))
+                size_bytes += text.size_bytes
         if size_bytes > INLINE_MAX_BYTES:
             self.results.update(await asyncio.to_thread(self._test_texts, texts))
+            self._call.step.restart()  # Other calls have just had their turn.
         else:
             self.results.update(self._test_texts(texts))
         return count
@@ -111,42 +112,49 @@ class TextMatcher:
             return None
         self.texts_read += 1
         try:
-            raw, charset = await self._read_searched(row)
+            return await self._read_searched(row)
         except errors.BlobNotFoundError:
             self.results[number] = False  # The message was purged while it was being read.
             return None
-        return _UnparsedText(record, raw, charset)
 
-    def _test_texts(self, texts: Sequence[_UnparsedText]) -> dict[int, bool]:
+    def _test_texts(
+        self, texts: Sequence[tuple[record_pb2.MessageRecord, _UnparsedText]]
+    ) -> dict[int, bool]:
         """Parse and test messages, which is slow if hundreds of conditions each scan the text."""
         results = {}
-        for record, raw, charset in texts:
-            if charset is None:
-                text = message_text.extract_searchable_text(raw)
-            else:
-                text = message_text.extract_header_text(raw, charset)
-            results[record.message] = self._test(filters.SearchCandidate(record, text)) is not False
+        for record, text in texts:
+            candidate = filters.SearchCandidate(record, text.parse())
+            results[record.message] = self._test(candidate) is not False
         return results
 
-    async def _read_searched(self, row: queries.BodyRow) -> tuple[bytes, str | None]:
-        """Return the part of a message that the filter needs, and for a cold header its charset."""
+    async def _read_searched(self, row: queries.BodyRow) -> _UnparsedText:
+        """Return the part of a message that the filter needs."""
         replica, call, end = self._replica, self._call, message_text.MESSAGE_MAX_BYTES
         stored = None
         if not self._in_body:
             stored, summary = blob_source.read_local_or_summary(replica, row, call)
             if summary is not None and summary.header:
                 self.bytes_read += summary.ByteSize()
-                return summary.header, summary.header_charset
+                header = summary.header
+                parse = partial(message_text.extract_header_text, header, summary.header_charset)
+                return _UnparsedText(len(header), parse)
         self.bytes_read += min(row.size_bytes, end)
         if row.parts:
             pieces = blob_source.read_range(replica, row, 0, end, call)
             raw = b"".join([each async for each in pieces])
-        else:
-            raw = (await blob_source.read_body(replica, row, call, stored))[:end]
+            return _UnparsedText(len(raw), partial(self._parse, raw))
+        stored = stored or await blob_source.read_compressed(replica, row, call)
+        return _UnparsedText(row.size_bytes, partial(self._parse_compressed, row, stored))
+
+    def _parse_compressed(self, row: queries.BodyRow, stored: bytes) -> message_text.SearchableText:
+        raw = blob_source.decompress(self._replica, row, stored)
+        return self._parse(raw[: message_text.MESSAGE_MAX_BYTES])
+
+    def _parse(self, raw: bytes) -> message_text.SearchableText:
         # The charset of an 8-bit header is guessed from the parts of the body.
         if not self._in_body and (header := headers.extract_header(raw)).isascii():
             raw = header or raw
-        return raw, None
+        return message_text.extract_searchable_text(raw)
 
 
 def _needs_body(message_filter: pb.MessageFilter) -> bool:

@@ -5,10 +5,12 @@ The tests count those waits, or replace the clock of the code that limits its wo
 
 from __future__ import annotations
 
+import asyncio
 import itertools
 from collections.abc import AsyncIterator
 from pathlib import Path
 from types import SimpleNamespace
+from unittest import mock
 
 import pytest
 
@@ -16,7 +18,7 @@ from indexed_node import ACCOUNT, IndexedNode, in_body, make_message, run_indexe
 from mailraft.node.search_index import history, lookup, ngrams
 from mailraft.node.search_index.database import IndexReader
 from mailraft.node.search_index.manager import SearchIndex
-from mailraft.node.services.reading import query_runner, search, text_matcher
+from mailraft.node.services.reading import blob_source, query_runner, search, text_matcher
 from mailraft.node.services.reading.text_matcher import TextMatcher
 from mailraft.v1 import search_pb2
 
@@ -77,6 +79,16 @@ async def count_matches_by_page(node: IndexedNode, word: str, page_size: int = 1
 async def test_unindexed_messages_are_parsed_in_one_batch(node, batches):
     """A page waits once for a worker thread, and not once for each message."""
     assert await count_matches_by_page(node, "even") == [COUNT // 2]
+    assert batches == [COUNT]
+
+
+async def test_large_messages_are_decompressed_with_their_batch(node, batches, monkeypatch):
+    """A read gives each of them to a worker thread, for which a search would wait every time."""
+    monkeypatch.setattr(blob_source, "INLINE_MAX_BYTES", 0)
+    with mock.patch.object(asyncio, "to_thread", wraps=asyncio.to_thread) as to_thread:
+        assert await count_matches_by_page(node, "even") == [COUNT // 2]
+    functions = [each.args[0] for each in to_thread.call_args_list]
+    assert blob_source.decompress not in functions
     assert batches == [COUNT]
 
 

@@ -292,6 +292,7 @@ async def test_a_search_survives_a_message_that_is_purged_meanwhile(by_subject, 
         await calls.create(ALICE)
         await calls.deliver(delivery(b"Subject: pear\r\n\r\npear\r\n", ALICE))
         read = mock.AsyncMock(side_effect=errors.BlobNotFoundError)
+        monkeypatch.setattr(blob_source, "read_compressed", read)
         monkeypatch.setattr(blob_source, "read_body", read)
         request = search_pb2.SearchMessagesRequest(account_id=ALICE, include_snippets=True)
         conditions = request.filter.any_of.filters
