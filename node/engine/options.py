@@ -27,6 +27,9 @@ KIB: Final = 1 << 10
 MIB: Final = 1 << 20
 _WINDOW_BITS: Final = -14  # This is RocksDB's default; zstd ignores it.
 _STATE_DICTIONARY_BYTES: Final = 64 * KIB
+# Every rewrite of a table in the last level trains its dictionary again. zstd recommends a sample
+# of 100 times the dictionary, which triples that work and makes the table only 0.7 % smaller.
+_STATE_SAMPLE_BYTES: Final = 32 * _STATE_DICTIONARY_BYTES
 _BLOB_FILE_MAX_BYTES: Final = 64 * MIB
 # RocksDB's default of 10 rewrites the last level more often, and its compression costs the most.
 _LEVEL_SIZE_RATIO: Final = 5
@@ -194,5 +197,5 @@ def _state_options(cache: Cache, options: StoreOptions) -> Options:
     # Most rows that a delivery looks up, such as its request_id and Message-ID, do not exist.
     family.set_memtable_prefix_bloom_ratio(0.02)
     family.set_memtable_whole_key_filtering(True)
-    family.set_bottommost_zstd_max_train_bytes(100 * _STATE_DICTIONARY_BYTES, True)
+    family.set_bottommost_zstd_max_train_bytes(_STATE_SAMPLE_BYTES, True)
     return family

@@ -1,6 +1,7 @@
 """Counts what compaction rewrites, in a store whose sizes are all scaled down."""
 
 import random
+import re
 from contextlib import closing
 
 import pytest
@@ -47,3 +48,22 @@ async def test_a_merge_of_level_0_does_not_rewrite_all_rows(tmp_path, name, memt
             family.flush()
             await wait_until(lambda: not is_compacting(backend))
         assert 1 < read_write_amplification(family) < 8
+
+
+@pytest.mark.slow
+def test_a_small_sample_trains_the_dictionary_of_a_table(tmp_path):
+    """The training reads at most 2 MiB, and still finds what the blocks have in common."""
+    rng = random.Random(1)
+    # A block holds too few of these values to be compressed without a dictionary.
+    values = [rng.randbytes(200) for _ in range(200)]
+    rows = [rng.choice(values) for _ in range(20_000)]
+    with closing(RocksBackend(tmp_path / "db", StoreOptions())) as backend:
+        batch = backend.batch()
+        batch.put_all(keys.STATE, map(keys.U64.pack, range(len(rows))), rows)
+        backend.write(batch)
+        backend.compact()
+        table_bytes = backend.read_layout(keys.STATE).table_bytes
+    assert table_bytes < sum(map(len, rows)) / 4
+    # RocksDB has no counter for the training, but logs its limit for each table that it writes.
+    limits = re.findall(r"zstd_max_train_bytes=(\d+)", (tmp_path / "db" / "LOG").read_text())
+    assert 0 < max(map(int, limits)) <= 2 * MIB
