@@ -4,6 +4,11 @@ Both receive their mail at the same time, so a core whose speed drifts affects t
 compactions are rare, so the measurement is long: by default, one cluster grows from 0 to 200,000
 messages, and the other from 900,000 to 1,100,000. All compaction and indexing is included. Shards
 are not split, and the scrub is off.
+
+The ratio exceeds 1 for two reasons. The work of compaction grows with the logarithm of the stored
+mail: it rewrites a row of the state about twice in the smaller cluster, 7 times in the larger one,
+and 9 times at three million messages. Furthermore, a larger account holds more of the corpus, so
+more deliveries join known threads, and one in a hundred merges threads, which only Python does.
 """
 
 from __future__ import annotations

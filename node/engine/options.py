@@ -32,6 +32,8 @@ _STATE_DICTIONARY_BYTES: Final = 64 * KIB
 _STATE_SAMPLE_BYTES: Final = 32 * _STATE_DICTIONARY_BYTES
 _BLOB_FILE_MAX_BYTES: Final = 64 * MIB
 # RocksDB's default of 10 rewrites the last level more often, and its compression costs the most.
+# A ratio of 3 would halve those rewrites again, but the seven levels could keep it only up to
+# 15 GiB, and earlier releases cannot open a store with more levels.
 _LEVEL_SIZE_RATIO: Final = 5
 _ZSTD_FAST, _ZSTD_DEFAULT = 1, 3  # Compression levels of zstd.
 BLOB_CACHE_BYTES: Final = 32 * MIB  # The file in _BLOB_CACHE_OPTIONS sets this capacity.
