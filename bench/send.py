@@ -1,4 +1,7 @@
-"""Measures the rate and the CPU time of mail that is sent through the API to an SMTP relay.
+"""Measures the rate and the CPU time of mail that is sent through the API.
+
+The workload "local" is the action "send" of `mailraft load-test`, in which random accounts write to
+each other. The other workloads send to an SMTP relay.
 
 A mail counts when it has left the queue. The CPU time is that of three nodes, the router and the
 gateway, and excludes the callers and the relay. With --against, the rounds alternate with those of
@@ -9,11 +12,12 @@ from __future__ import annotations
 
 import argparse
 import asyncio
+import random
 import tempfile
 import time
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
-from contextlib import AsyncExitStack, suppress
+from contextlib import AsyncExitStack, aclosing, suppress
 from pathlib import Path
 from statistics import median
 from typing import NamedTuple
@@ -21,16 +25,21 @@ from typing import NamedTuple
 from bench import figures
 from bench.compare.daemon import make_directory
 from bench.compare.deferred import IdleCost, measure_idle_cost, wait_for_deferred_work
+from bench.compare.interface import require_count
 from bench.compare.mailraft_server import MailraftServer
 from bench.compare.other_tree import OtherTree
 from bench.harness import cpu_s
 from bench.pairing import divide, format_ratio, order_for_round, parse_rounds
-from mailraft.accounts.queue.entries import PREFIX
+from mailraft.accounts.queue.entries import LOCAL_SUBMIT_KIND, PREFIX, list_shards, now_ms
 from mailraft.accounts.submissions.limits import set_limits
 from mailraft.client import AsyncClient, Consistency
+from mailraft.cluster.loadtest.messages import MessageFactory
+from mailraft.wire.submissions import LOAD_TEST_DOMAIN
 
 ROUNDS = 4
 DRAIN_DEADLINE_S = 300.0
+LOCAL_POLL_S = 0.05  # The servers' CPU time includes these polls.
+HOUR_MS = 3_600_000
 TEXT = "Your order has been shipped, and will arrive within three days.\n" * 16
 
 
@@ -41,12 +50,14 @@ class SendingLoad(NamedTuple):
     accounts: int
     callers: int
     mails: int
+    is_local: bool = False
 
 
 WORKLOADS = {
     "service": SendingLoad("1 account, 32 callers", 1, 32, 640),
     "accounts": SendingLoad("32 accounts, 32 callers", 32, 32, 640),
     "single": SendingLoad("1 account, 1 caller", 1, 1, 100),
+    "local": SendingLoad("200 local accounts, 32 callers", 200, 32, 640, is_local=True),
 }
 
 
@@ -92,6 +103,8 @@ class SendingSite:
     def __init__(self, tree: Path | None) -> None:
         self._tree = tree
         self._relay = CountingRelay()
+        self._messages = MessageFactory()
+        self._local_mails = 0
         self.idle = IdleCost()
 
     async def start(self, stack: AsyncExitStack, directory: Path) -> None:
@@ -111,30 +124,45 @@ class SendingSite:
         # As with plain stubs, every call passes the router.
         client = AsyncClient(target, certs=address["certs"], direct=False, deadline_s=120)
         self._client = await stack.enter_async_context(client)
-        async with AsyncClient(target, certs=address["certs"], name="admin") as admin:
-            for account in _list_accounts(max(each.accounts for each in WORKLOADS.values())):
-                await admin.create_account(account)
-                await set_limits(admin, account, {"per_hour": 10**9, "per_day": 10**9})
+        admin = AsyncClient(target, certs=address["certs"], name="admin")
+        self._admin = await stack.enter_async_context(admin)
+        for account in _list_accounts(WORKLOADS["accounts"]):
+            await admin.create_account(account)
+            await set_limits(admin, account, {"per_hour": 10**9, "per_day": 10**9})
+
+    async def prepare_local_accounts(self, workload: SendingLoad) -> None:
+        """Create the accounts of a local workload, each with its mailbox for sent mail."""
+        for account in _list_accounts(workload):
+            await self._admin.create_account(account)
+            await self._send_locally(account, account)
+        await self._wait_for_local_queue()
+        await wait_for_deferred_work(self.server, idle=self.idle)
 
     async def run_round(self, workload: SendingLoad) -> RoundResult:
         """Send the mails of a workload, and wait until the queue is empty."""
-        accounts = _list_accounts(workload.accounts)
+        accounts = _list_accounts(workload)
         numbers = iter(range(workload.mails))
 
         async def call(account: str) -> None:
             for number in numbers:
-                recipient = f"customer{number}@example.com"
-                await self._client.send(account, to=[recipient], subject="Shipped", text=TEXT)
+                if workload.is_local:
+                    await self._send_locally(random.choice(accounts), random.choice(accounts))
+                else:
+                    recipient = f"customer{number}@example.com"
+                    await self._client.send(account, to=[recipient], subject="Shipped", text=TEXT)
 
         pids = self.server.pids()
         groups = (pids, self.server.node_pids(), pids[-1:])
         entries = await self._count_log_entries(accounts)
         connections = self._relay.connections
-        expected = self._relay.messages + workload.mails
+        expected = self._relay.messages + (0 if workload.is_local else workload.mails)
         before_s = [cpu_s(each) for each in groups]
         start_s = time.monotonic()
         await asyncio.gather(*(call(accounts[n % len(accounts)]) for n in range(workload.callers)))
-        await self._wait_for_queue(accounts, expected)
+        if workload.is_local:
+            await self._wait_for_local_queue()
+        else:
+            await self._wait_for_queue(accounts, expected)
         took_s = time.monotonic() - start_s
         total_s, nodes_s, gateway_s = (
             cpu_s(each) - old_s for each, old_s in zip(groups, before_s, strict=True)
@@ -144,6 +172,8 @@ class SendingSite:
             raise TimeoutError(f"{self.server.title}: the deferred work has not finished")
         if self._relay.messages != expected:
             raise RuntimeError(f"{self.server.title}: the relay has received duplicates")
+        if workload.is_local:
+            await self._verify_local_mail(accounts)
         costs_s = (total_s, nodes_s, gateway_s, total_s + deferred.cpu_s)
         total_ms, nodes_ms, gateway_ms, completed_ms = (1000 * s / workload.mails for s in costs_s)
         return RoundResult(
@@ -155,6 +185,36 @@ class SendingSite:
             (await self._count_log_entries(accounts) - entries) / workload.mails,
             (self._relay.connections - connections) / workload.mails,
         )
+
+    async def _send_locally(self, sender: str, recipient: str) -> None:
+        self._local_mails += 1
+        raw = self._messages.build(recipient, self._local_mails, sender, self._local_mails)
+        await self._client.send(sender, raw)
+
+    async def _wait_for_local_queue(self) -> None:
+        async with asyncio.timeout(DRAIN_DEADLINE_S):
+            for shard in await list_shards(self._admin):
+                while await self._has_local_entries(shard):  # noqa: ASYNC110
+                    await asyncio.sleep(LOCAL_POLL_S)
+
+    async def _has_local_entries(self, shard: int) -> bool:
+        listing = self._admin.list_due_documents(
+            shard,
+            [PREFIX + LOCAL_SUBMIT_KIND],
+            due_by_time_ms=now_ms() + HOUR_MS,  # A claimed entry is due in the future.
+            page_size=1,
+            consistency=Consistency.LEASE,
+        )
+        async with aclosing(listing):
+            return await anext(listing, None) is not None
+
+    async def _verify_local_mail(self, accounts: Sequence[str]) -> None:
+        """Raise RuntimeError unless each mail has a Sent copy and a delivered copy."""
+        stored = 0
+        for account in accounts:
+            found = await self._admin.get_account(account, consistency=Consistency.LEASE)
+            stored += found.usage.messages
+        require_count(self.server.title, stored, 2 * self._local_mails)
 
     async def _wait_for_queue(self, accounts: Sequence[str], messages: int) -> None:
         async with asyncio.timeout(DRAIN_DEADLINE_S):
@@ -177,8 +237,10 @@ class SendingSite:
 Samples = Mapping[tuple[SendingLoad, SendingSite], Sequence[RoundResult]]
 
 
-def _list_accounts(count: int) -> list[str]:
-    return [f"sender{number}@example.org" for number in range(count)]
+def _list_accounts(workload: SendingLoad) -> list[str]:
+    # A gateway delivers the mail of this domain itself, although it has a relay.
+    domain = LOAD_TEST_DOMAIN if workload.is_local else "example.org"
+    return [f"sender{number}@{domain}" for number in range(workload.accounts)]
 
 
 async def _measure(
@@ -191,6 +253,9 @@ async def _measure(
             await site.run_round(WORKLOADS["accounts"]._replace(mails=96))  # This fills the caches.
             site.idle = await measure_idle_cost(site.server)
         for workload in workloads:
+            if workload.is_local:
+                for site in sites:
+                    await site.prepare_local_accounts(workload)
             for number in range(rounds):
                 for site in order_for_round(sites, number):
                     samples[workload, site].append(await site.run_round(workload))
@@ -228,7 +293,7 @@ def main(arguments: Sequence[str]) -> int:
         "--rounds", type=parse_rounds, help="only an even number balances the order"
     )
     parsed = parser.parse_args(arguments)
-    workloads = [WORKLOADS[name] for name in parsed.only or WORKLOADS]
+    workloads = [WORKLOADS[name] for name in dict.fromkeys(parsed.only or WORKLOADS)]
     rounds = parsed.rounds or ROUNDS
     if parsed.quick:
         workloads = [each._replace(mails=each.mails // 10) for each in workloads]
