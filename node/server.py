@@ -1053,7 +1053,7 @@ class NodeServer:
         if action == "update_account" and level >= feature_levels.LOGIN_REVOCATION:
             command.update_account.revoke_logins = command.update_account.HasField("disabled")
         command.record_marks = level >= feature_levels.JMAP
-        # The native core leaves a command with this field to Python, so plain appends omit it.
+        # The native core of 1.0.0 leaves a command with this field to Python, so others omit it.
         changes_documents = action == "write_documents" or bool(command.append.document_changes)
         if changes_documents and level >= feature_levels.RESERVED_COLLECTIONS:
             command.collections_level = level

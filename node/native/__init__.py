@@ -1,9 +1,10 @@
 """The native core: an optional C++ fast path for a node's most common work
 (docs/design/storage.md).
 
-- `apply` applies the deliveries, appends, keyword changes and moves of a log entry, and returns the
-  rows, the digest input and the responses. Python handles other commands, rejected commands,
-  retried requests, `if_in_state` and uploaded messages.
+- `apply` applies the deliveries, appends, keyword changes, moves and changes of documents in a log
+  entry, and returns the rows, the digest input and the responses. Python handles other commands,
+  rejected commands, retried requests, `if_in_state`, uploaded messages, and documents whose names
+  are very long or not ASCII.
 - `check` and `commands` validate a run of deliveries and build their log commands. Between the two
   calls, Python finds the shard of each recipient, and decompresses and hashes the messages. Python
   handles invalid deliveries, large messages, metadata that the caller has derived, and recipients

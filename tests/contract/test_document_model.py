@@ -1,6 +1,7 @@
 """Compares the documents of the state machine with a model, in seeded random histories.
 
-Every entry is applied with and without the native core, and the two results must be identical.
+With the real limits, every entry is applied with and without the native core, and the two results
+must be identical.
 """
 
 from __future__ import annotations
@@ -21,6 +22,7 @@ from mailraft.node.mailstore import rules
 from mailraft.node.mailstore.maintenance import task_queue
 from mailraft.node.mailstore.queries import changes, documents, queries
 from mailraft.v1 import error_pb2
+from native_comparison import lower_limit
 
 PUT, UPDATE = command_pb2.DOCUMENT_OPERATION_PUT, command_pb2.DOCUMENT_OPERATION_UPDATE
 DELETE, CHECK = command_pb2.DOCUMENT_OPERATION_DELETE, command_pb2.DOCUMENT_OPERATION_CHECK
@@ -239,20 +241,22 @@ def predict_write(
     for name, document in result.items():
         sizes[NAMES[name]] += len(document.content)
     if (
-        len(counts) > COLLECTIONS_MAX
-        or any(count > DOCUMENTS_MAX for count in counts.values())
-        or any(size > BYTES_MAX for size in sizes.values())
+        len(counts) > rules.COLLECTIONS_PER_ACCOUNT_MAX
+        or any(count > rules.DOCUMENTS_PER_COLLECTION_MAX for count in counts.values())
+        or any(size > rules.COLLECTION_MAX_BYTES for size in sizes.values())
     ):
         return error_pb2.ERROR_REASON_LIMIT_REACHED, {}
     return 0, result
 
 
 @pytest.mark.slow
-def test_documents_match_the_model(monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("has_low_limits", [True, False])
+def test_documents_match_the_model(has_low_limits: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     """Results, contents, etags, limits, expiry, the due index and the feed match a model."""
-    monkeypatch.setattr(rules, "COLLECTIONS_PER_ACCOUNT_MAX", COLLECTIONS_MAX)
-    monkeypatch.setattr(rules, "DOCUMENTS_PER_COLLECTION_MAX", DOCUMENTS_MAX)
-    monkeypatch.setattr(rules, "COLLECTION_MAX_BYTES", BYTES_MAX)
+    if has_low_limits:
+        lower_limit(monkeypatch, "COLLECTIONS_PER_ACCOUNT_MAX", COLLECTIONS_MAX)
+        lower_limit(monkeypatch, "DOCUMENTS_PER_COLLECTION_MAX", DOCUMENTS_MAX)
+        lower_limit(monkeypatch, "COLLECTION_MAX_BYTES", BYTES_MAX)
     outcomes: Counter[int] = Counter()
     for seed in range(SEEDS):
         print(f"seed {seed}")
@@ -261,4 +265,5 @@ def test_documents_match_the_model(monkeypatch: pytest.MonkeyPatch) -> None:
             history.step()
             history.compare()
         outcomes += history.outcomes
-    assert len(outcomes) == 3, "each outcome must occur: success, a precondition and a limit"
+    expected = 3 if has_low_limits else 2
+    assert len(outcomes) == expected, "each outcome must occur: success, a precondition, a limit"

@@ -25,6 +25,7 @@ from mailraft.node.mailstore import rules
 from mailraft.node.services.reading import documents as document_reads
 from mailraft.v1 import document_pb2
 from mailraft.wire import limits
+from native_comparison import lower_limit
 from one_node import SHARD, OneNode
 
 MAIL = b"Subject: Lunch\r\n\r\nAt noon?\r\n"
@@ -192,7 +193,7 @@ def test_a_full_collection_blocks_only_itself(
     user: DocumentUser, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A full collection rejects additions, but not replacements, other collections or mail."""
-    monkeypatch.setattr(rules, "DOCUMENTS_PER_COLLECTION_MAX", 1)
+    lower_limit(monkeypatch, "DOCUMENTS_PER_COLLECTION_MAX", 1)
     user.write(PutDocument("sieve/vacation/1"))
     with pytest.raises(errors.LimitReachedError) as failure:
         user.write(PutDocument("sieve/vacation/2"))

@@ -12,6 +12,7 @@ from mailraft.node.common.interfaces import EffectRows
 from mailraft.node.engine import keys
 from mailraft.node.engine.errors import EngineError
 from mailraft.node.engine.files.checksum import chain_digest
+from mailraft.node.mailstore import rules
 from mailraft.node.mailstore.machine import MailStateMachine
 from mailraft.node.mailstore.messages import threads
 from mailraft.node.native import library
@@ -26,9 +27,15 @@ if "MAILRAFT_TEST_CORE" in os.environ:  # `make fuzz-native` supplies a build wi
 needs_core = pytest.mark.skipif(
     bool(core.unavailable_reason), reason=f"no native core: {core.unavailable_reason}"
 )
-NATIVE_ACTIONS = {"deliver", "append", "modify_keywords", "move_messages"}
+NATIVE_ACTIONS = {"deliver", "append", "modify_keywords", "move_messages", "write_documents"}
 
 _apply, _run = MailStateMachine.apply, native_commands.build_commands
+
+
+def lower_limit(monkeypatch, name, value):
+    """Lower a limit of the state machine, and turn off the native core, whose limits are fixed."""
+    monkeypatch.setattr(rules, name, value)
+    monkeypatch.setattr(core, "unavailable_reason", f"the test has lowered {name}")
 
 
 def assert_same(native, python):

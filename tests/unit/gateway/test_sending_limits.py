@@ -30,7 +30,6 @@ from mailraft.cluster.process.gateway import load_filter_options
 from mailraft.cluster.process.settings import GatewaySettings
 from mailraft.gateway.postfix.sending_limit import UNAVAILABLE_ACTION
 from mailraft.node.common.limited_accounts import ACCOUNTS_MAX, ALARM_DURATION_S, LimitedAccounts
-from mailraft.node.mailstore import rules
 from mailraft.v1.admin_pb2 import GetClusterStatusResponse
 from mailraft.v1.cluster_pb2 import LevelPolicy
 from mailraft.v1.document_pb2 import Document
@@ -38,6 +37,7 @@ from mailraft.wire import feature_levels
 from mailraft.wire.addresses import sasl_username
 from mailraft.wire.credentials import Credentials
 from mailraft.wire.submissions import LIMITS_DOCUMENT, SUPPRESSION_SWITCH
+from native_comparison import lower_limit
 from scripted_relay import wait_until
 
 on_module_loop = pytest.mark.asyncio(loop_scope="module")
@@ -478,7 +478,7 @@ async def test_a_full_suppression_list_raises_an_alarm(
     """The alarm ends once the list has space, is turned off, or is deleted with its account."""
     names = [(await site.create_user(None)).name for _ in range(4)]
     entries = [suppressions.SuppressedAddress(f"{number}@remote.test") for number in range(5)]
-    monkeypatch.setattr(rules, "DOCUMENTS_PER_COLLECTION_MAX", 1)
+    lower_limit(monkeypatch, "DOCUMENTS_PER_COLLECTION_MAX", 1)
     for name in names:
         await site.client.write_documents(name, [PutDocument(SUPPRESSION_SWITCH)])
         for entry in entries:

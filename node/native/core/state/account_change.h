@@ -20,6 +20,7 @@ inline uint32_t derive_cause(const Command& command) {
   if (command.deliver) return DELIVERED;
   if (command.modify_keywords) return FLAGS_CHANGED;
   if (command.move_messages) return MOVED;
+  if (command.write_documents) return 0;
   return command.append->cause ? command.append->cause : uint32_t(APPENDED);
 }
 
@@ -60,13 +61,25 @@ class AccountChange {
 
   void record_change(ObjectKind object, ChangeKind change, uint64_t number) {
     if (is_first_change(object, number))
-      changes_.push_back({object, change, number, 0, false, false, 0});
+      changes_.push_back({object, change, number, 0, false, false, 0, {}});
   }
 
   void record_message_created(const MessageRecord& message, bool deleted) {
     if (is_first_change(MESSAGE, message.message))
-      changes_.push_back(
-          {MESSAGE, CREATED, message.message, message.thread, false, records_marks_ && deleted, 0});
+      changes_.push_back({MESSAGE, CREATED, message.message, message.thread, false,
+                          records_marks_ && deleted, 0, {}});
+  }
+
+  // A command names each document at most once.
+  void record_document_change(Bytes name, ChangeKind change) {
+    if (!txn.is_dry_run()) changes_.push_back({DOCUMENT, change, 0, 0, false, false, 0, name});
+  }
+
+  // Records for the feed what became of a submission. `change` must outlive this object.
+  void record_submission_changes(const DocumentChange& change) {
+    // A dry run writes no feed, so the row would otherwise cost each command another call.
+    if (change.with_rename_history) txn.get(keys::rename_history(prefix));
+    submission_changes_.push_back(&change);
   }
 
   MailboxRecord read_mailbox(uint32_t number) {
@@ -115,7 +128,7 @@ class AccountChange {
   void record_message_updated(MessageRecord& message, bool was_marked, uint32_t left_mailbox = 0) {
     add_to_feed(message, UPDATED, left_mailbox);
     message.modseq = modseq;
-    ObjectChange change{MESSAGE, UPDATED, message.message, 0, false, false, 0};
+    ObjectChange change{MESSAGE, UPDATED, message.message, 0, false, false, 0, {}};
     if (records_marks_) {
       change.was_marked = was_marked;
       change.is_marked = is_marked(message);
@@ -130,7 +143,7 @@ class AccountChange {
       txn.expect(record.trim_due_ms);  // Otherwise Python must queue a trim task.
       record.modseq = modseq;
       txn.put(keys::change(prefix, modseq), ChangeRecord{FORMAT, std::move(changes_), now_ms});
-      if (has_feed_) append_feed_record();
+      if (has_feed_) append_feed_records();
     }
     txn.put(keys::account_record(prefix), record);
     for (auto& [number, each] : mailboxes_) txn.put(keys::mailbox_record(prefix, number), each);
@@ -151,11 +164,20 @@ class AccountChange {
     return {number, edited != mailboxes_.end() ? edited->second.role : read_mailbox(number).role};
   }
 
-  void append_feed_record() {
+  void append_feed_records() {
+    if (!feed_objects_.empty()) append_feed_record(std::move(feed_objects_), {}, {});
+    for (const DocumentChange* change : submission_changes_) {
+      Bytes history = change->with_rename_history ? txn.get(keys::rename_history(prefix)) : Bytes();
+      append_feed_record({}, change->submission_changes, history);
+    }
+  }
+
+  void append_feed_record(vector<FeedObject> objects, Bytes submission_changes, Bytes history) {
     auto clock = txn.read_existing<ClockRecord>(keys::shard_clock());
     txn.put(keys::feed_record(clock.next_feed_sequence),
             FeedRecord{FORMAT, keys::parse_account(prefix), record.restore_epoch,
-                       record.creation_index, modseq, now_ms, cause_, std::move(feed_objects_)});
+                       record.creation_index, modseq, now_ms, cause_, std::move(objects),
+                       submission_changes, history});
     txn.add(clock.next_feed_sequence, 1);
     txn.put(keys::shard_clock(), clock);
   }
@@ -164,6 +186,7 @@ class AccountChange {
   const bool records_marks_;
   const bool has_feed_;
   vector<FeedObject> feed_objects_;
+  vector<const DocumentChange*> submission_changes_;
   std::map<uint32_t, MailboxRecord> mailboxes_;
   std::map<std::pair<uint32_t, Bytes>, uint64_t> keyword_counts_;
   std::set<std::pair<ObjectKind, uint64_t>> changed_;

@@ -57,11 +57,39 @@ struct AppendItem {
          (8, deleted)(9, uid))
 };
 
+enum DocumentOperation : uint32_t {
+  PUT_DOCUMENT = 1,
+  UPDATE_DOCUMENT = 2,
+  DELETE_DOCUMENT = 3,
+  CHECK_DOCUMENT = 4
+};
+
+struct DocumentChange {
+  Bytes name;
+  uint32_t operation;
+  Bytes content;
+  optional<int64_t> expire_ms, due_ms;
+  optional<AccountState> if_object;
+  bool if_absent;
+  Bytes submission_changes;
+  bool with_rename_history;
+  FIELDS((1, name)(2, operation)(3, content)(4, expire_ms)(5, due_ms)(6, if_object)(7, if_absent)
+         (8, submission_changes)(9, with_rename_history))
+};
+
+struct WriteDocuments {
+  Bytes account_id;
+  vector<DocumentChange> document_changes;
+  FIELDS((1, account_id)(2, document_changes))
+};
+
 struct Append {
   Bytes account_id;
   vector<AppendItem> items;
+  vector<DocumentChange> document_changes;
   uint32_t cause;
-  FIELDS((1, account_id)(2, items)(7, cause))
+  bool is_submission;  // This matters only for a grantee, whose commands are left to Python.
+  FIELDS((1, account_id)(2, items)(4, document_changes)(7, cause)(9, is_submission))
 };
 
 struct UidSelection {
@@ -107,10 +135,13 @@ struct Command {
   optional<MoveMessages> move_messages;
   uint64_t undelete_window_ms;
   optional<Incarnation> incarnation;
+  optional<WriteDocuments> write_documents;
   bool merge_threads, record_marks;
+  uint32_t collections_level;  // This matters only for a limit that is left to Python.
   FIELDS((1, body_base)(2, time_ms)(3, request_id)(4, fingerprint)(8, deliver)(9, append)
          (11, body_count)(12, modify_keywords)(14, move_messages)(26, undelete_window_ms)
-         (31, incarnation)(59, merge_threads)(60, record_marks))
+         (31, incarnation)(32, write_documents)(59, merge_threads)(60, record_marks)
+         (71, collections_level))
 };
 
 struct CommandBatch {
@@ -189,6 +220,11 @@ struct MapOutcome {
   FIELDS((1, mapped)(2, not_found)(3, resume_uid))
 };
 
+struct DocumentsOutcome {
+  template <class Visitor>
+  void fields(Visitor&) {}
+};
+
 struct Reply {
   uint32_t format;
   optional<DeliverReply> deliver;
@@ -196,5 +232,6 @@ struct Reply {
   optional<AccountState> state;
   optional<ChangeOutcome> changed;
   optional<MapOutcome> mapped;
-  FIELDS((1, format)(5, deliver)(6, append)(8, state)(9, changed)(10, mapped))
+  optional<DocumentsOutcome> documents;
+  FIELDS((1, format)(5, deliver)(6, append)(8, state)(9, changed)(10, mapped)(17, documents))
 };

@@ -2,6 +2,7 @@
 // mailstore/messages.
 #pragma once
 
+#include "documents.h"
 #include "memberships.h"
 #include "shard_clock.h"
 
@@ -136,6 +137,7 @@ inline DeliverReply deliver(const Context& context, const Deliver& action) {
 
 inline AppendOutcome append(const Context& context, AccountChange& account, const Append& action) {
   require(!action.items.empty() && action.items.size() <= MESSAGES_PER_COMMAND_MAX);
+  documents::apply_changes(account, action.document_changes);
   AppendOutcome outcome;
   for (const AppendItem& item : action.items) {
     vector<MailboxRecord*> mailboxes = resolve(account, item.targets);

@@ -91,6 +91,16 @@ inline Key keyword(Bytes prefix, uint32_t mailbox, Bytes name) {
   return join(prefix, 14, mailbox, name);
 }
 
+inline Key document_summary(Bytes prefix) { return join(prefix, 21); }
+inline Key document(Bytes prefix, Bytes name) { return join(prefix, 22, name); }
+inline Key document_content(Bytes prefix, Bytes name) { return join(prefix, 24, name); }
+
+inline Key document_expiry(Bytes prefix, int64_t expire_ms, Bytes name) {
+  return join(prefix, 23, expire_ms, name);
+}
+
+inline Key rename_history(Bytes prefix) { return document_content(prefix, "$submissions/renames"); }
+
 constexpr Bytes SHARD = "\xff\xff";
 
 inline Key blob(BodyPosition body) { return join(SHARD, 2, body.index, body.ordinal); }
@@ -100,6 +110,15 @@ inline Key request_count(uint32_t bucket) { return join(SHARD, 5, bucket); }
 
 inline Key request(uint32_t bucket, Bytes request_id, Bytes account_id) {
   return join(SHARD, 3, bucket, request_id, account_id);
+}
+
+inline Key due_document(Bytes collection, int64_t due_ms, Bytes prefix, Bytes name) {
+  return join(SHARD, 0x0b, uint8_t(collection.size()), collection, due_ms, prefix, name);
+}
+
+inline Key document_purge_task(int64_t due_ms, Bytes prefix) {
+  constexpr uint8_t PURGE_DOCUMENTS = 7;
+  return join(SHARD, 6, due_ms, PURGE_DOCUMENTS, prefix, uint32_t(0));
 }
 
 inline Bytes parse_account(Bytes prefix) { return prefix.substr(3); }

@@ -8,13 +8,21 @@
 
 namespace machine {
 
+inline Bytes get_account_id(const Command& command) {
+  if (command.append) return command.append->account_id;
+  if (command.modify_keywords) return command.modify_keywords->account_id;
+  if (command.move_messages) return command.move_messages->account_id;
+  return command.write_documents->account_id;
+}
+
 inline string run(Transaction& txn, uint64_t index, const Command& command) {
   Context context{txn, command, index, shard_clock::advance(txn, command.time_ms)};
   shard_clock::check_request_id(txn, command.request_id, context.now_ms);
   auto& append = command.append;
   auto& modify = command.modify_keywords;
   auto& move = command.move_messages;
-  require(bool(command.deliver) + bool(append) + bool(modify) + bool(move) == 1);
+  auto& write = command.write_documents;
+  require(bool(command.deliver) + bool(append) + bool(modify) + bool(move) + bool(write) == 1);
   Reply reply{};
   reply.format = FORMAT;
   if (command.deliver) {
@@ -23,12 +31,16 @@ inline string run(Transaction& txn, uint64_t index, const Command& command) {
     return txn.is_dry_run() ? "" : serialize_message(reply);
   }
   require(command.body_count == (append ? append->items.size() : 0));
-  Bytes account_id = append ? append->account_id : modify ? modify->account_id : move->account_id;
+  Bytes account_id = get_account_id(command);
   AccountChange account(context, txn.get_prefix(account_id));
   account.check_incarnation(command.incarnation);
   if (append) reply.append = delivery::append(context, account, *append);
   if (modify) reply.changed = modify_keywords(account, *modify);
   if (move) reply.mapped = move_messages(account, *move);
+  if (write) {
+    documents::apply_changes(account, write->document_changes);
+    reply.documents.emplace();
+  }
   reply.state = account.close();
   string serialized_reply = serialize_message(reply);
   require(serialized_reply.size() <= REPLY_MAX_BYTES);

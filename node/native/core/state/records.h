@@ -3,8 +3,8 @@
 
 #include "../protobuf.h"
 
-enum ObjectKind : uint32_t { MAILBOX = 2, MESSAGE = 3 };
-enum ChangeKind : uint32_t { CREATED = 1, UPDATED = 2 };
+enum ObjectKind : uint32_t { MAILBOX = 2, MESSAGE = 3, DOCUMENT = 4 };
+enum ChangeKind : uint32_t { CREATED = 1, UPDATED = 2, DESTROYED = 3 };
 enum ChangeCause : uint32_t { DELIVERED = 1, APPENDED = 2, MOVED = 9, FLAGS_CHANGED = 11 };
 
 struct AccountRecord {
@@ -103,12 +103,34 @@ struct CountRecord {
   FIELDS((1, format)(2, count))
 };
 
+struct DocumentRecord {
+  uint32_t format;
+  uint64_t modseq, size_bytes;
+  int64_t modified_ms, expire_ms, due_ms;
+  FIELDS((1, format)(2, modseq)(3, size_bytes)(4, modified_ms)(5, expire_ms)(6, due_ms))
+};
+
+struct CollectionTotals {
+  Bytes name;
+  uint64_t documents, size_bytes, modseq;
+  FIELDS((1, name)(2, documents)(3, size_bytes)(4, modseq))
+};
+
+struct DocumentSummaryRecord {
+  uint32_t format;
+  vector<CollectionTotals> collections;
+  uint64_t modseq;
+  int64_t purge_due_ms;
+  FIELDS((1, format)(2, collections)(3, modseq)(4, purge_due_ms))
+};
+
 struct ObjectChange {
   uint32_t object, change;
   uint64_t number, thread;
   bool was_marked, is_marked;
   uint64_t marked_thread;
-  FIELDS((1, object)(2, change)(3, number)(4, thread)(11, was_marked)(12, is_marked)
+  Bytes name;
+  FIELDS((1, object)(2, change)(3, number)(4, thread)(5, name)(11, was_marked)(12, is_marked)
          (13, marked_thread))
 };
 
@@ -139,8 +161,9 @@ struct FeedRecord {
   int64_t time_ms;
   uint32_t cause;
   vector<FeedObject> objects;
+  Bytes submission_changes, rename_history;
   FIELDS((1, format)(2, account_id)(3, restore_epoch)(4, creation_index)(5, modseq)(6, time_ms)
-         (7, cause)(8, objects))
+         (7, cause)(8, objects)(9, submission_changes)(10, rename_history))
 };
 
 struct ClockRecord {

@@ -19,6 +19,15 @@ constexpr int64_t REQUEST_BUCKET_MS = 3'600'000;
 constexpr int64_t TIME_MAX_MS = 281'474'976'710'655;
 constexpr uint64_t REQUESTS_PER_SHARD_MAX = 50'000'000;
 constexpr uint64_t BODY_MAX_BYTES = 1'099'511'627'776;
+constexpr size_t DOCUMENT_MAX_BYTES = 1'048'576;
+constexpr size_t DOCUMENT_NAME_MAX_BYTES = 1'024;
+constexpr size_t DOCUMENTS_PER_CALL_MAX = 512;
+constexpr size_t DOCUMENTS_PER_CALL_MAX_BYTES = 3'145'728;
+constexpr size_t COLLECTIONS_PER_ACCOUNT_MAX = 32;
+constexpr size_t COLLECTION_NAME_MAX_BYTES = 128;
+constexpr uint64_t COLLECTION_MAX_BYTES = 536'870'912;
+constexpr uint64_t DOCUMENTS_PER_COLLECTION_MAX = 50'000;
+constexpr int64_t DOCUMENT_PURGE_INTERVAL_MS = 60'000;
 constexpr uint32_t INBOX = 1;
 constexpr Bytes SEEN = "$seen";
 

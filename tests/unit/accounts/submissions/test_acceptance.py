@@ -18,10 +18,10 @@ from mailraft.client.ids import request_ids
 from mailraft.internal.v1 import command_pb2
 from mailraft.mime.compose.header import format_date
 from mailraft.node.engine.admission import adds_data
-from mailraft.node.mailstore import rules
 from mailraft.v1.cluster_pb2 import LevelPolicy
 from mailraft.v1.common_pb2 import ACK_LEVEL_QUORUM, LEVEL_MET_YES, WriteOptions
 from mailraft.v1.document_pb2 import Document
+from native_comparison import lower_limit
 from sending_site import ANN, FIELDS, RAW, TOMORROW_MS, SendingSite, build_request, list_states
 
 QUESTION = b"From: zoe@remote.test\r\nMessage-ID: <q@remote.test>\r\nSubject: Help\r\n\r\nHow?\r\n"
@@ -213,7 +213,7 @@ async def test_a_full_collection_drops_finished_records(
     site: SendingSite, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A pending record stays, and the request of a dropped record is not accepted again."""
-    monkeypatch.setattr(rules, "DOCUMENTS_PER_COLLECTION_MAX", 4)
+    lower_limit(monkeypatch, "DOCUMENTS_PER_COLLECTION_MAX", 4)
     monkeypatch.setattr(history, "REMOVED_RECORDS_MAX", 1)
     requests = [
         (now_ms() - age_ms).to_bytes(6) + request_ids.next()[6:] for age_ms in range(5, 0, -1)

@@ -13,11 +13,11 @@ from mailraft.accounts.submissions.suppressions import SuppressedAddress, Suppre
 from mailraft.client import AsyncClient, PutDocument, errors
 from mailraft.client.ids import request_ids
 from mailraft.mime.status_codes import is_bad_address
-from mailraft.node.mailstore import rules
 from mailraft.v1 import common_pb2
 from mailraft.v1 import submission_pb2 as pb
 from mailraft.v1.rights_pb2 import Grant
 from mailraft.wire import limits
+from native_comparison import lower_limit
 from sending_site import ANN, BOB, SendingSite, build_request, list_states
 
 ZOE = "zoe@remote.test"
@@ -124,7 +124,7 @@ async def test_a_full_list_keeps_its_entries(
 ) -> None:
     """A caller gets an error, and a gateway adds what fits and logs the rest."""
     addresses = [f"{number}@remote.test" for number in range(40)]
-    monkeypatch.setattr(rules, "DOCUMENTS_PER_COLLECTION_MAX", 1)
+    lower_limit(monkeypatch, "DOCUMENTS_PER_COLLECTION_MAX", 1)
     with pytest.raises(errors.LimitReachedError):
         await site.update_suppressions(enabled=True, add=addresses)
     assert await site.read_suppressions() == (False, [])

@@ -32,11 +32,15 @@ from mailraft.node.mailstore.accounts.account_change import account_key_prefix
 from mailraft.node.mailstore.errors import UnknownFormatError
 from mailraft.node.mailstore.machine import MailStateMachine
 from mailraft.node.native.library import core
+from mailraft.wire import feature_levels
+from mailraft.wire.submissions import RENAMES_DOCUMENT
 from native_comparison import NATIVE_ACTIONS, needs_core
 
 pytestmark = [needs_core, pytest.mark.timeout(120 + fuzzing.get_input_count() // 10)]
 
 ACCOUNTS = ("ann", "bob", "çé")
+DOCUMENTS = ("a/1", "a/2", "a b/1", "queue/smtp/1", "queue/smtp/1/0", RENAMES_DOCUMENT)
+UNUSUAL_NAMES = ("", "a", "/a", "a/", "a//b", "a/\x7f", "a/é", "a/" + "n" * 500, "c" * 129 + "/1")
 
 
 class RandomShard:
@@ -100,6 +104,38 @@ class RandomShard:
         false = ({}, true | {"restore_epoch": 7}, true | {"creation_index": 7})
         return self.pick_mostly(self.rng.choice((None, true)), *false)
 
+    def document_precondition(self, account, name):
+        """Return the precondition that holds for a stored or absent document, or a false one."""
+        stored = self.view.get(keys.document(account_key_prefix(account), name))
+        modseq = record_pb2.DocumentRecord.FromString(stored or b"").modseq
+        etag = self.incarnation(account) | {"modseq": modseq}
+        true = {"if_object": etag} if stored else {"if_absent": True}
+        false = [{"if_object": etag | {field: 7}} for field in etag]
+        return self.pick_mostly(self.rng.choice(({}, true)), {"if_absent": True}, *false)
+
+    def document_time(self):
+        times = (None, None, 0, self.now_ms + 3, self.now_ms + 90_000, self.now_ms + 9 * DAY_MS)
+        return self.pick_mostly(self.rng.choice(times), -1, 1, rules.TIME_MAX_MS, 2**63 - 1)
+
+    def document_change(self, account, name):
+        put, delete = pb.DOCUMENT_OPERATION_PUT, pb.DOCUMENT_OPERATION_DELETE
+        operations = [put, put, delete]
+        if self.view.get(keys.document(account_key_prefix(account), name)):
+            operations += [pb.DOCUMENT_OPERATION_UPDATE, pb.DOCUMENT_OPERATION_CHECK]
+        return {
+            "name": self.pick_mostly(name, DOCUMENTS[0], *UNUSUAL_NAMES),
+            "operation": self.pick_mostly(self.rng.choice(operations), *range(6)),
+            "content": self.rng.choice((b"", b"text", b"t" * 300)),
+            "expire_ms": self.document_time(),
+            "due_ms": self.document_time(),
+            "submission_changes": self.rng.choice((b"", b"", b"events")),
+            "with_rename_history": self.rng.random() < 0.5,
+            **self.document_precondition(account, name),
+        }
+
+    def document_changes(self, account):
+        return [self.document_change(account, name) for name in self.pick_some(DOCUMENTS, 3)]
+
     def action(self):
         rng, name = self.rng, self.pick_mostly(self.rng.choice(ACCOUNTS), "nobody")
         kind = self.pick_mostly(
@@ -115,7 +151,12 @@ class RandomShard:
         if kind == "append":
             items = [self.mail(n) | self.placement() for n in range(rng.randrange(1, 4))]
             items[0].update(deleted=rng.random() < 0.3, uid=self.pick_mostly(0, 1, 50, 2**32 - 2))
-            return kind, {"account_id": name, "items": items, "cause": rng.choice((0, 5))}
+            action = {"account_id": name, "items": items, "cause": rng.choice((0, 5))}
+            if rng.random() < 0.5:
+                action.update(document_changes=self.document_changes(name), is_submission=True)
+            return kind, action
+        if kind == "write_documents":
+            return kind, {"account_id": name, "document_changes": self.document_changes(name)}
         by_uid, mailbox = rng.random() < 0.5, rng.randrange(1, 4)
         ranges = sorted(rng.sample([*range(1, 12), 2**32 - 1], rng.choice((2, 4))))
         chosen = (
@@ -138,6 +179,8 @@ class RandomShard:
         command = pb.Command(time_ms=self.now_ms, fingerprint=b"f", **{kind: action})
         command.request_id = request_id(self.requests, self.now_ms)
         command.record_marks = self.requests % 4 != 0
+        if "document_changes" in action:
+            command.collections_level = feature_levels.LEVEL
         return Proposal(command, (b"",) * (len(command.append.items) + (kind == "deliver")))
 
     def any_proposal(self):
@@ -301,6 +344,62 @@ def test_incarnation_preconditions(wrong):
         proposals.append(shard.proposal(kind, {"account_id": "ann", **action}))
         proposals[-1].command.incarnation.CopyFrom(pb.Incarnation(**incarnation))
     assert [shard.apply(shard.entry(each)) for each in proposals] == [0 if wrong else 1] * 4
+
+
+def put_documents(shard, *names, content=b""):
+    """Put documents with one command, and return whether the native core has run it."""
+    put = {"operation": pb.DOCUMENT_OPERATION_PUT, "content": content}
+    action = {"account_id": "ann", "document_changes": [{"name": each, **put} for each in names]}
+    return bool(shard.apply(shard.entry(shard.proposal("write_documents", action))))
+
+
+def test_the_limits_of_a_change_of_documents():
+    """The native core runs a command that reaches a limit, and leaves a larger one to Python."""
+    shard = RandomShard(random.Random(1))
+    names = [f"a/{number}" for number in range(rules.DOCUMENTS_PER_CALL_MAX + 1)]
+    largest = bytes(rules.DOCUMENT_MAX_BYTES)
+    assert put_documents(shard, *names[1:])
+    assert not put_documents(shard, *names)
+    assert put_documents(shard, *names[:3], content=largest)
+    assert not put_documents(shard, *names[:4], content=largest)
+    assert not put_documents(shard, names[0], content=largest + b"x")
+    assert put_documents(shard, "c" * rules.COLLECTION_NAME_MAX_BYTES + "/1")
+    assert not put_documents(shard, "c" * rules.COLLECTION_NAME_MAX_BYTES + "c/1")
+    assert put_documents(shard, *(f"{n}/1" for n in range(rules.COLLECTIONS_PER_ACCOUNT_MAX - 2)))
+    assert not put_documents(shard, "further/1")
+
+
+@pytest.mark.parametrize(
+    ("total", "limit"),
+    [("documents", rules.DOCUMENTS_PER_COLLECTION_MAX), ("size_bytes", rules.COLLECTION_MAX_BYTES)],
+)
+def test_a_full_collection(total, limit):
+    """The native core stores the last document that fits in a collection, and no more."""
+    shard = RandomShard(random.Random(1))
+    totals = {"name": "a", "documents": 1} | {total: limit - 1}
+    summary = record_pb2.DocumentSummaryRecord(format=rules.FORMAT, collections=[totals])
+    key = keys.document_summary(account_key_prefix("ann"))
+    shard.view.apply([Put(key, summary.SerializeToString())])
+    assert put_documents(shard, "a/1", content=b"x")
+    assert not put_documents(shard, "a/2", content=b"x")
+
+
+def test_many_submissions_in_one_entry():
+    """The native core requests the rename histories of all accounts at once, for the feed."""
+    mail = ApplyDriver()
+    names = [f"user{number}" for number in range(native_run.CALLS_MAX)]
+    mail.run(*map(CreateAccount, names))
+    mail.propose(Proposal(pb.Command(start_feed={"feed_id": 1})))
+    change = {
+        "name": "a/1",
+        "operation": pb.DOCUMENT_OPERATION_PUT,
+        "submission_changes": b"events",
+        "with_rename_history": True,
+    }
+    before = mail.view.pin()
+    actions = [{"account_id": name, "document_changes": [change]} for name in names]
+    mail.propose(*(Proposal(pb.Command(write_documents=each)) for each in actions))
+    assert native_run.NativeRun(before, mail.entries[-1]).start().whole
 
 
 def test_native_ids_and_state_tokens_match_python():
