@@ -44,6 +44,7 @@ from mailraft.accounts.submissions.queueing import prepare_entry
 from mailraft.accounts.submissions.records import RecipientRecord, RecipientState, SubmissionRecord
 from mailraft.accounts.submissions.senders import SenderRules
 from mailraft.accounts.submissions.stand_in_ids import join_original
+from mailraft.accounts.submissions.usage_cache import UsageCache
 from mailraft.client import (
     AsyncClient,
     Consistency,
@@ -97,6 +98,7 @@ class Submitter:
         self._resolver = resolver
         self._notify = notify
         self._limiter = SendingLimiter(client)
+        self._usage = UsageCache()
         self._has_relay = has_relay
         self._slots: WeakValueDictionary[str, asyncio.Semaphore] = WeakValueDictionary()
         self._counters: WeakValueDictionary[tuple[str, str], SendingCounter] = WeakValueDictionary()
@@ -358,9 +360,16 @@ class Submitter:
         batch_put = batches.build_put(record)
         changes.append(batch_put)
         changes += await prepare_entry(access.store, ref, record, message)
-        write = partial(_write, write_changes, changes)
+
+        async def write(counts: Sequence[PutDocument]) -> T:
+            written = await _write(write_changes, changes, counts)
+            if counts and isinstance(written, delivery_pb2.AppendMessagesResponse):
+                self._usage.record(access.account_id, counts[0], written)
+            return written
+
+        known = self._usage.find_documents(access)
         try:
-            response = await counter.commit(access, record, write)
+            response = await counter.commit(access, record, write, known)
         except errors.LimitReachedError as error:
             collection = error.metadata.get("collection")
             if error.metadata.get("limit") == "collections":

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, Final
@@ -40,6 +41,7 @@ class AccountAccess:
     delegate: common_pb2.Principal | None  # This is the principal, unless that is the owner.
     state: str
     served: common_pb2.Served
+    opened_s: float  # The read of the account began at this value of time.monotonic().
 
     @classmethod
     async def open(
@@ -58,6 +60,7 @@ class AccountAccess:
             # Creating a mailbox or uploading the message changes the state before the last write.
             problem = "is not supported by this call"
             raise errors.BadFieldError(fields={"write_options.if_in_state": problem})
+        opened_s = time.monotonic()
         response = await call_store(client, request)
         account = response.account
         store = client.for_incarnation(account_id, account.incarnation)
@@ -67,11 +70,11 @@ class AccountAccess:
             account.incarnation,
         )
         if is_owner or not options.HasField("principal"):
-            return cls(account, store, store, None, response.state, response.served)
+            return cls(account, store, store, None, response.state, response.served, opened_s)
         mail = store.for_principal(principal)
         if not (await mail.get_my_rights(account_id, consistency=Consistency.LEASE)).has_grants:
             raise errors.RightsMissingError("the principal has no rights in this account")
-        return cls(account, store, mail, principal, response.state, response.served)
+        return cls(account, store, mail, principal, response.state, response.served, opened_s)
 
     @property
     def account_id(self) -> str:

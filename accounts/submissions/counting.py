@@ -38,6 +38,7 @@ _COUNTS: Final = "the count of sent mail"
 @dataclass(slots=True, eq=False)
 class _Turn:
     record: records.SubmissionRecord
+    known: dict[str, Document] | None  # The first attempt uses these documents instead of a read.
     counted_ms: int = 0  # This is set once the write of another submission has counted this one.
 
 
@@ -56,10 +57,14 @@ class SendingAllowance:
         self._recipients = 0
 
     @classmethod
-    async def read(cls, access: AccountAccess) -> SendingAllowance:
-        """Read the current limits and counts."""
+    async def read(
+        cls, access: AccountAccess, known: dict[str, Document] | None = None
+    ) -> SendingAllowance:
+        """Read the current limits and counts, unless their documents are `known`."""
         names = [USAGE_DOCUMENT, LIMITS_DOCUMENT, FLOOR_DOCUMENT]
         policy = (await access.store.cluster_map(policy_only=True)).policy
+        if known is not None:
+            return cls(access, known, policy)
         found = await access.store.get_documents(
             access.account_id, names, consistency=Consistency.LEASE
         )
@@ -92,14 +97,20 @@ class SendingCounter:
         access: AccountAccess,
         record: records.SubmissionRecord,
         write: Callable[[Sequence[PutDocument]], Awaitable[T]],
+        known: dict[str, Document] | None = None,
     ) -> T:
-        """Call `write` with the changes that count a submission, if the limits allow it."""
-        turn = _Turn(record)
+        """Call `write` with the changes that count a submission, if the limits allow it.
+
+        `known` has the account's counts, limits and floor, if the caller needs no read for them.
+        """
+        # The submissions that are ahead of this one will change the counts.
+        is_first = not self._turns and not self._lock.locked()
+        turn = _Turn(record, known if is_first else None)
         self._turns.append(turn)
         try:
             async with self._lock:
                 if not turn.counted_ms:
-                    attempt = partial(self._count_and_write, access, record, write)
+                    attempt = partial(self._count_and_write, access, turn, write)
                     return await retry_on_conflict(_COUNTS, attempt)
         finally:
             self._turns.remove(turn)
@@ -122,13 +133,14 @@ class SendingCounter:
     async def _count_and_write[T](
         self,
         access: AccountAccess,
-        record: records.SubmissionRecord,
+        turn: _Turn,
         write: Callable[[Sequence[PutDocument]], Awaitable[T]],
     ) -> T:
-        allowance = await SendingAllowance.read(access)
+        allowance = await SendingAllowance.read(access, turn.known)
+        turn.known = None
         self.policy = allowance.policy
-        allowance.admit(record)
-        ids = {record.submission_id}
+        allowance.admit(turn.record)
+        ids = {turn.record.submission_id}
         companions = []
         for each in self._turns[:_COMPANIONS_MAX]:
             if each.counted_ms or each.record.submission_id in ids:

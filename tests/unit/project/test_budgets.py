@@ -21,6 +21,7 @@ from background import run_tasks
 from imap_client import ImapTestClient
 from mailraft.accounts.addresses import restore_gate
 from mailraft.accounts.domains import cache
+from mailraft.accounts.submissions import usage_cache
 from mailraft.client.ids import request_ids
 from mailraft.common import pacing
 from mailraft.gateway.outgoing.smtp import SmtpRelay
@@ -61,12 +62,12 @@ BUDGETS = {
     "deliver": Cost(900, 2, 1),
     "deliver_over_lmtp": Cost(1_540, 2, 1),
     "store_flag": Cost(1_120, 1, 1),
-    "send": Cost(6_200, 7, 3),
-    "send_locally": Cost(7_900, 10, 4),
+    "send": Cost(5_030, 6, 3),
+    "send_locally": Cost(6_750, 9, 4),
     "log_in": Cost(2_400, 6, 0),
 }
 # These are the RPCs on a cluster that is so busy that the table of domains expires during its read.
-BUSY_RPCS = {"send": 10, "send_locally": 15, "log_in": 7}
+BUSY_RPCS = {"send": 9, "send_locally": 14, "log_in": 7}
 GROWTH_MAX = 1.1
 # A budget that is far too high would let the cost creep back.
 SAVING_MAX = 0.8
@@ -239,8 +240,10 @@ def compare_native_core():
 
 async def measure_lowest_cost(directory, name, monkeypatch):
     """Return the lowest counts of several rounds."""
-    # On a slow machine, the cluster map and the time slices would otherwise expire in every round.
+    # On a slow machine, the cluster map, the sender's account and the time slices would otherwise
+    # expire in every round.
     monkeypatch.setattr(restore_gate, "MAP_MAX_AGE_S", 3_600)
+    monkeypatch.setattr(usage_cache, "ACCOUNT_MAX_AGE_S", 3_600)
     monkeypatch.setattr(pacing, "TIME_SLICE_S", 3_600)
     async with prepare(directory, name) as operations:
         await measure_round(operations, name)  # This round fills the caches.
