@@ -376,6 +376,10 @@ class LoginManager:
         Raises AccountNotFoundError, also outside the scope, AccountDisabledError and
         AccountNotMovedError.
         """
+        return (await self.resolve_with_account(name, scope)).user
+
+    async def resolve_with_account(self, name: str, scope: AccountScope = ALL) -> LoginResult:
+        """Run `resolve`, and also return the account, so that the caller need not read it again."""
         account_id = await self._addresses.find_login_account(name)
         account_id = account_id or await self._find_external_account(name)
         if not account_id or account_id not in scope:
@@ -392,7 +396,8 @@ class LoginManager:
         await self.groups.refresh(account.account_id, account.incarnation)
         user = self._admit(account)
         await self._check_has_moved(account.account_id)
-        return user
+        # Groups are stored after the read.
+        return LoginResult(user, None if self.groups.is_enabled else account)
 
     async def is_revoked(self, user: AuthenticatedUser, scope: AccountScope = ALL) -> bool:
         """Return whether an earlier login has become invalid, without asking external back ends."""

@@ -20,6 +20,7 @@ from mailraft.gateway.auth.logins import (
     CallingService,
     LoginCredentials,
     LoginManager,
+    LoginResult,
     LoginThrottledError,
 )
 from mailraft.gateway.auth.throttle import FAILURE_DECAY_S
@@ -90,21 +91,21 @@ class IdentityServicer:
         with as_one_request():
             with _convert_refusals():
                 if is_refresh:
-                    user = await self._refresh(name, decode_login_state(request.login_state), call)
+                    login = decode_login_state(request.login_state)
+                    user, account = await self._refresh(name, login, call)
                 else:
-                    user = await self._logins.resolve(name, call.scope)
+                    user, account = await self._logins.resolve_with_account(name, call.scope)
                     await self._provide_mailboxes(user)
-            described = await self._describe(user, call, omit_profile=request.omit_profile)
+            described = await self._describe(user, call, account, omit_profile=request.omit_profile)
         return pb.ResolveUserResponse(user=described, login_checked=is_refresh)
 
-    async def _refresh(
-        self, name: str, login: AuthenticatedUser, call: GatewayCall
-    ) -> AuthenticatedUser:
+    async def _refresh(self, name: str, login: AuthenticatedUser, call: GatewayCall) -> LoginResult:
         # The check comes first, because resolving would recreate a deleted user of a back end.
         if not await self._logins.is_revoked(login, call.scope):
-            user = await self._logins.resolve(name, call.scope)
+            result = await self._logins.resolve_with_account(name, call.scope)
+            user = result.user
             if (user.account_id, user.incarnation) == (login.account_id, login.incarnation):
-                return user
+                return result
         raise errors.LoginFailedError(
             "the login has expired or was revoked", metadata={"revoked": "true"}
         )

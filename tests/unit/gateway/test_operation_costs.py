@@ -264,9 +264,7 @@ SERVICE_CALLS = {
 SERVICE_COSTS = {
     "DeliverToAddresses": Cost(1, "DeliverMessages GetAccount"),
     "LogIn": Cost(0, "GetAccount LookUpName", tunneled="ListDocuments", separate="CheckPassword"),
-    "ResolveUser": Cost(
-        0, "GetAccount GetAccount GetAccount LookUpName", tunneled="ListDocuments ListDocuments"
-    ),
+    "ResolveUser": Cost(0, "GetAccount GetAccount LookUpName", tunneled="ListDocuments"),
     "SaveDraft": Cost(1, "GetAccount", tunneled="AppendMessages"),
 }
 
