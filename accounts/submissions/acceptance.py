@@ -126,7 +126,14 @@ class Submitter:
     async def _send(
         self, request: pb.SendMessageRequest, scope: AccountScope, email: SubmittedEmail | None
     ) -> pb.SendMessageResponse:
-        access = await AccountAccess.open(self._client, request.account_id, request.write_options)
+        # This level needs no round of Raft messages. It suffices, because the sender is checked
+        # again before the transfer, against an account whose state depends on no clock.
+        access = await AccountAccess.open(
+            self._client,
+            request.account_id,
+            request.write_options,
+            consistency=common_pb2.CONSISTENCY_LEASE,
+        )
         await access.check_in_use()
         compute = partial(_compute_fingerprint, request)
         fingerprint = await run_work(compute, is_small=is_small_request())

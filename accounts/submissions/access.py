@@ -49,10 +49,12 @@ class AccountAccess:
         client: AsyncClient,
         account_id: str,
         options: common_pb2.ReadOptions | common_pb2.WriteOptions,
+        *,
+        consistency: common_pb2.Consistency.ValueType = common_pb2.CONSISTENCY_LINEARIZABLE,
     ) -> AccountAccess:
         """Read the current account. Raises AccountNotFoundError or RightsMissingError."""
         request = account_pb2.GetAccountRequest(account_id=account_id)
-        request.read_options.consistency = common_pb2.CONSISTENCY_LINEARIZABLE
+        request.read_options.consistency = consistency
         request.read_options.incarnation = options.incarnation
         if isinstance(options, common_pb2.ReadOptions):
             request.read_options.min_state = options.min_state

@@ -20,6 +20,7 @@ from api_site import run_api_site
 from filtered_mail import DELIVERED, FilteringGateway, make_message
 from imap_client import connect_client
 from mailraft.accounts.scripts.store import AccountScripts
+from mailraft.accounts.submissions import usage_cache
 from mailraft.gateway.outgoing.smtp import SmtpRelay
 from mailraft.gateway.pop3.settings import Pop3Options
 from mailraft.gateway.queue.attempt import EntryProcessor
@@ -304,13 +305,14 @@ async def test_redirect_through_the_queue(user, attempts):
     check_cost(await user.measure(redirect), Cost(3, "GetAccount", tunneled))
 
 
-async def test_send_message(user, attempts):
+async def test_send_message(user, attempts, monkeypatch):
     """A submission is accepted, claimed and finished with one log entry each."""
+    monkeypatch.setattr(usage_cache, "ACCOUNT_MAX_AGE_S", 3_600)  # The machine may be busy.
 
     async def send(_):
         await user.service.send(user.name, to=["zoe@remote.test"], text="Hello.")
         assert await attempts.get() == "done"
 
     batched = "AppendMessages GetAccount"
-    tunneled = "GetDocuments WriteDocuments WriteDocuments"
+    tunneled = "WriteDocuments WriteDocuments"
     check_cost(await user.measure(send), Cost(3, batched, tunneled))

@@ -11,13 +11,15 @@ import pytest
 
 from mailraft.accounts.queue.entries import QueueEntry, now_ms
 from mailraft.accounts.submissions import acceptance, cancellation, history, limits, records
+from mailraft.accounts.submissions import access as access_module
 from mailraft.accounts.submissions.access import AccountAccess
 from mailraft.accounts.submissions.counting import SendingCounter
-from mailraft.client import DeleteDocument, PutDocument, SendingState, errors
+from mailraft.client import Consistency, DeleteDocument, PutDocument, SendingState, errors
 from mailraft.client.ids import request_ids
 from mailraft.internal.v1 import command_pb2
 from mailraft.mime.compose.header import format_date
 from mailraft.node.engine.admission import adds_data
+from mailraft.v1.account_pb2 import GetAccountRequest
 from mailraft.v1.cluster_pb2 import LevelPolicy
 from mailraft.v1.common_pb2 import ACK_LEVEL_QUORUM, LEVEL_MET_YES, WriteOptions
 from mailraft.v1.document_pb2 import Document
@@ -318,3 +320,20 @@ async def test_a_repeated_send_meets_the_default_level(site: SendingSite) -> Non
     await site.make_gateway().send(request)
     served = (await site.make_gateway().send(request)).served
     assert (served.ack_asked, served.level_met) == (ACK_LEVEL_QUORUM, LEVEL_MET_YES)
+
+
+async def test_a_send_needs_no_read_index(
+    site: SendingSite, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The sender's account is read under the leader's lease, unlike that of a status request."""
+    levels = []
+    call_store = access_module.call_store
+
+    async def record(client: Any, request: Any) -> Any:
+        if isinstance(request, GetAccountRequest):
+            levels.append(request.read_options.consistency)
+        return await call_store(client, request)
+
+    monkeypatch.setattr(access_module, "call_store", record)
+    await site.get(submission_id=(await site.send()).id)
+    assert levels == [Consistency.LEASE, Consistency.LINEARIZABLE]
