@@ -20,7 +20,7 @@ _STORES = ("etcd", "postgres", "nats", "dovecot", "corpus")
 # Each key names a file in bench/results. Short benchmarks come first, so that faults show early.
 PUBLISHED = {
     "sieve": PublishedBenchmark("sieve --rounds 4", 2, ("dovecot", "pigeonhole", "corpus")),
-    "restore": PublishedBenchmark("restore --megabytes 1024", 2, ("corpus",)),
+    "restore": PublishedBenchmark("restore --megabytes 1024", 3, ("corpus",)),
     "many-shards": PublishedBenchmark("many-shards", 4),
     "imap-idle": PublishedBenchmark("imap-idle", 5),
     "sites": PublishedBenchmark("sites", 3, ("links",)),
@@ -30,7 +30,7 @@ PUBLISHED = {
     "overload": PublishedBenchmark("overload", 7),
     "tradeoffs": PublishedBenchmark("tradeoffs", 7, ("etcd", "links")),
     "imap": PublishedBenchmark("imap --rounds 4", 5, ("dovecot", "pop3", "mbsync", "corpus")),
-    "cold": PublishedBenchmark("cold --megabytes 1000", 6, ("seaweedfs", "corpus"), disk_gib=10),
+    "cold": PublishedBenchmark("cold --megabytes 1000", 5, ("seaweedfs", "corpus"), disk_gib=10),
     "compare-failovers": PublishedBenchmark("compare --rows failovers", 7, ("etcd", "corpus")),
     "compare": PublishedBenchmark("compare --rows rotation --rounds 4 --slice 0.5", 9, _STORES),
     "growth": PublishedBenchmark("growth --megabytes 2560", 18, disk_gib=15),
