@@ -15,6 +15,7 @@ from unittest import mock
 import pytest
 
 from indexed_node import ACCOUNT, IndexedNode, in_body, make_message, run_indexed_node
+from mailraft.common.pacing import Pacer
 from mailraft.node.search_index import history, lookup, ngrams
 from mailraft.node.search_index.database import IndexReader
 from mailraft.node.search_index.manager import SearchIndex
@@ -88,8 +89,18 @@ async def test_large_messages_are_decompressed_with_their_batch(node, batches, m
     with mock.patch.object(asyncio, "to_thread", wraps=asyncio.to_thread) as to_thread:
         assert await count_matches_by_page(node, "even") == [COUNT // 2]
     functions = [each.args[0] for each in to_thread.call_args_list]
+    owners = [getattr(each, "__self__", None) for each in functions]
     assert blob_source.decompress not in functions
+    assert sum(isinstance(each, TextMatcher) for each in owners) == 1
     assert batches == [COUNT]
+
+
+async def test_a_batch_can_yield_before_each_read(node):
+    """Its messages are read on the event loop, which other calls need too."""
+    original = Pacer.checkpoint
+    with mock.patch.object(Pacer, "checkpoint", autospec=True, side_effect=original) as checkpoint:
+        await count_matches_by_page(node, "even")
+    assert checkpoint.call_count >= COUNT
 
 
 async def test_a_batch_is_bounded_in_size(node, batches, monkeypatch):
