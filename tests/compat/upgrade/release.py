@@ -49,9 +49,9 @@ def install_release(version: str = "") -> InstalledRelease:
             _unpack(release.commit, directory)
             _run("make", "-C", str(directory), "venv", f"PYTHON={sys.executable}")
             marker.touch()
-    installed_version = _run(
-        str(python), "-c", "import importlib.metadata as m; print(m.version('mailraft'))"
-    )
+    # Without -P, Python would find the metadata that `make wheel` leaves in the checkout.
+    script = "import importlib.metadata as m; print(m.version('mailraft'))"
+    installed_version = _run(str(python), "-P", "-c", script)
     assert installed_version == release.version, f"{python} runs {installed_version}"
     return InstalledRelease(release.version, python)
 

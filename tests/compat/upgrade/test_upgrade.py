@@ -30,7 +30,7 @@ from tests.system.faults.test_growing_and_shrinking import p99_ms
 
 import commands
 from mailraft.accounts.addresses.resolver import AddressResolver
-from mailraft.client import AsyncClient, MailboxRole
+from mailraft.client import AsyncClient, DeleteDocument, MailboxRole, PutDocument, UpdateDocument
 from mailraft.cluster.local.cluster import LocalOptions
 from mailraft.cluster.ops.operator import AdminClient
 from mailraft.v1 import cluster_pb2, cluster_pb2_grpc
@@ -159,6 +159,24 @@ async def test_mixed_cluster_works_with_leaders_of_either_version(
             f"{before.version} and this tree, leaders of either version", cluster, load
         )
         assert list_failures(load.history) == []
+
+
+async def test_both_versions_store_documents_alike(
+    cluster: VersionedCluster, operator: AdminClient
+) -> None:
+    """This version applies changes of documents in the native core, and 1.0.0 in Python."""
+    await cluster.restart_with(cluster.nodes[0], TREE_PYTHON)
+    names = [f"app/jobs/{number}" for number in range(3)]
+    later_ms = int(time.time() * 1000) + 3_600_000
+    puts = [PutDocument(each, b"job", expire_time_ms=later_ms, due_time_ms=1) for each in names]
+    changes = [UpdateDocument(names[0], due_time_ms=later_ms), DeleteDocument(names[1])]
+    async with cluster.client(deadline_s=30) as mail:
+        for account in (f"user{number}" for number in range(8)):
+            await mail.create_account(account)
+            await mail.write_documents(account, puts)
+            await mail.write_documents(account, changes)
+            assert (await mail.get_documents(account, names)).keys() == {names[0], names[2]}
+    await assert_replicas_healthy(operator)
 
 
 async def test_plain_callers_during_and_after_an_upgrade(
