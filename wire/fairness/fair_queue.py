@@ -7,6 +7,7 @@ caller. Two limits apply, and both adapt to the server (seat_limit.py):
   deadlines. A caller who is alone therefore gets large batches, and the whole server.
 - While a quiet caller is present, each caller has only the seats that cause almost no queueing. The
   same holds for an account that dominates its caller's load while a quiet account is present.
+  A large request needs several of those seats, because each copy of it occupies the event loop.
 
 A call is refused only because of its own caller's queue. Only the thread of the event loop may use
 a queue. See docs/design/requests.md.
@@ -23,6 +24,8 @@ These rules were rejected, because they gained nothing or did harm in a simulati
 - Removing at most half of the seats at once. It made no difference.
 - Delaying the refusal of an unread call until shortly before its deadline. A quiet caller gained
   little, and far fewer of the busy caller's calls succeeded.
+- Handling fewer gRPC events in one iteration of the event loop, or leaving a busy caller two seats.
+  Beside a caller whose calls expire, a quiet one was no faster.
 - Estimating every wait from the recent rate of the queue. That rate falls during a failover, so
   calls were refused that the new leader could have served.
 """
@@ -54,6 +57,8 @@ QUIET_RATIO: Final = 8
 QUIET_S: Final = 5.0  # It is protected for this long after each of its calls.
 BUSY_SEATS_MIN: Final = 6
 BUSY_DELAY_S: Final = 0.002
+# A call needs a further seat of its caller for this many bytes, up to BUSY_SEATS_MIN seats in all.
+SEAT_BYTES: Final = 512 * 1024
 # A dominant account fills all seats of its caller, so the quiet accounts share this many more.
 QUIET_ACCOUNT_SEATS: Final = 2
 # A smaller share is normal for the most active account of a service.
@@ -82,20 +87,26 @@ TRACKED_MAX: Final = 1_024
 
 
 class _Flow:
-    """The calls of a caller or of one of its accounts. `demand` includes the waiting calls."""
+    """The calls of a caller or of one of its accounts.
 
-    __slots__ = ("demand", "limit", "name", "running")
+    `demand` and `running` count calls, and `wanted_seats` and `held_seats` count their seats. The
+    first of each pair includes the waiting calls.
+    """
+
+    __slots__ = ("demand", "held_seats", "limit", "name", "running", "wanted_seats")
 
     def __init__(self, name: str) -> None:
         self.name = name
         self.demand = 0
         self.running = 0
+        self.wanted_seats = 0
+        self.held_seats = 0
         self.limit: SeatLimit | None = None  # It exists while a quiet flow needs protection.
 
     def has_capacity(self, now_s: float, extra_seats: int = 0) -> bool:
         if self.limit is None:
             self.limit = SeatLimit(BUSY_SEATS_MIN, now_s)
-        return self.limit.has_capacity(self.running - extra_seats, now_s)
+        return self.limit.has_capacity(self.held_seats - extra_seats, now_s)
 
 
 class _Rivals:
@@ -110,9 +121,9 @@ class _Rivals:
 
     def is_quiet(self, flow: _Flow) -> bool:
         """Compare a flow that has just received a call with the busiest one."""
-        if flow.demand > self.busiest.demand:
+        if flow.wanted_seats > self.busiest.wanted_seats:
             self.busiest = flow
-        if flow.demand * QUIET_RATIO <= self.busiest.demand:
+        if flow.demand * QUIET_RATIO <= self.busiest.wanted_seats:
             return True
         if flow is self._protected and flow.demand >= QUIET_RATIO:
             self.protect_until_s = -math.inf  # Its first calls were the start of a burst.
@@ -232,6 +243,7 @@ class Seat:
         "kind",
         "started_s",
         "timer",
+        "width",
     )
 
     def __init__(
@@ -242,6 +254,7 @@ class Seat:
         bulkhead: _Bulkhead,
         kind: str,
         budget_s: float,
+        width: int,
         now_s: float,
     ) -> None:
         self._queue: FairQueue | None = queue
@@ -250,6 +263,7 @@ class Seat:
         self.bulkhead = bulkhead
         self.kind = kind
         self.budget_s = budget_s
+        self.width = width  # The call needs this many seats of its caller and of its account.
         self.arrival_s = now_s
         self.is_quiet = False  # Another caller has many times as many calls.
         self.started_s: float | None = None
@@ -314,6 +328,7 @@ class FairQueue:
         resource: Hashable = None,
         *,
         is_relay: bool = False,
+        size_bytes: int = 0,
     ) -> Seat:
         """Take a seat or a place in the queue, to be used at once in `async with`.
 
@@ -321,7 +336,7 @@ class FairQueue:
         time. `budget_s` is the time for which the caller waits; with infinity, the call is never
         refused. Each `resource` on which calls can wait has a bulkhead, with seats of its own.
         A relay passes on the calls of others from a fair queue of its own, so it keeps its seats
-        beside a quiet caller.
+        beside a quiet caller. `size_bytes` is the size of the request.
 
         Raises OverloadedError if the caller's own queue is too long.
         """
@@ -332,9 +347,11 @@ class FairQueue:
         if flow is None:
             flow = owner.accounts[account] = _Flow(account)
         bulkhead = self._bulkheads.get(resource) or self._add_bulkhead(resource, now_s)
-        seat = Seat(self, owner, flow, bulkhead, kind, budget_s, now_s)
-        owner.demand += 1
-        flow.demand += 1
+        width = min(1 + size_bytes // SEAT_BYTES, BUSY_SEATS_MIN)
+        seat = Seat(self, owner, flow, bulkhead, kind, budget_s, width, now_s)
+        for each in (owner, flow):
+            each.demand += 1
+            each.wanted_seats += width
         bulkhead.demand += 1
         # Polling belongs to no account, and nobody waits for it.
         is_quiet_account = bool(account) and owner.rivals.is_quiet(flow)
@@ -391,6 +408,14 @@ class FairQueue:
         owner = self._callers.get(caller)
         return owner is not None and self._now() < owner.overloaded_until_s
 
+    def get_seat_limit(self, caller: str) -> float:
+        """Return the seats that a caller has beside a quiet one, or infinity if there is none."""
+        owner = self._callers.get(caller)
+        is_protecting = self._now() < self._rivals.protect_until_s
+        if owner is None or owner.limit is None or not is_protecting:
+            return math.inf
+        return owner.limit.seats
+
     def has_backlog(self, caller: str) -> bool:
         """Return whether any call of a caller is waiting."""
         owner = self._callers.get(caller)
@@ -442,10 +467,13 @@ class FairQueue:
         if backlog := seat.caller.backlogs.get(seat.bulkhead):
             backlog.starts.add(1.0, now_s)
             backlog.last_wait_s = now_s - seat.arrival_s
-        for each in (seat.bulkhead, seat.caller, seat.account):
+        seat.bulkhead.limit.record_start(seat.bulkhead.running, now_s)
+        seat.bulkhead.running += 1
+        for each in (seat.caller, seat.account):
             if each.limit is not None:
-                each.limit.record_start(each.running, now_s)
+                each.limit.record_start(each.held_seats, now_s)
             each.running += 1
+            each.held_seats += seat.width
 
     # ---- waiting ---------------------------------------------------------------------------------
 
@@ -556,8 +584,9 @@ class FairQueue:
         if now_s - seat.arrival_s > MISSED_FRACTION * seat.budget_s:
             caller.record_miss(seat.bulkhead, now_s)
         seat.bulkhead.demand -= 1
-        seat.account.demand -= 1
-        caller.demand -= 1
+        for each in (caller, seat.account):
+            each.demand -= 1
+            each.wanted_seats -= seat.width
         if not seat.account.demand:
             del caller.accounts[seat.account.name]
         if not caller.demand and caller.backlogs:
@@ -582,11 +611,17 @@ class FairQueue:
         delay_s = duration_s - baseline.duration_s
         # A quick failure did less work than a success, so it does not show that there is capacity.
         is_sample = succeeded or delay_s > bulkhead_target_s
-        for each in (seat.bulkhead, seat.caller, seat.account):
+        bulkhead = seat.bulkhead
+        if is_sample:
+            bulkhead.limit.record_end(
+                bulkhead.running, started_s, now_s, delay_s, bulkhead_target_s
+            )
+        bulkhead.running -= 1
+        for each in (seat.caller, seat.account):
             if is_sample and each.limit is not None:
-                target_s = bulkhead_target_s if each is seat.bulkhead else BUSY_DELAY_S
-                each.limit.record_end(each.running, started_s, now_s, delay_s, target_s)
+                each.limit.record_end(each.held_seats, started_s, now_s, delay_s, BUSY_DELAY_S)
             each.running -= 1
+            each.held_seats -= seat.width
 
     def _add_caller(self, name: str) -> _Caller:
         if len(self._callers) >= TRACKED_MAX and not len(self._callers) % TRACKED_MAX:

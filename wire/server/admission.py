@@ -131,12 +131,18 @@ class MethodAdmission:
             return _build_refusal(_SERVER_IS_FULL, control.record_rejection())
         if not server.queue.is_overloaded(caller):
             return None
-        if server.accepted[caller] + server.gate.count_unread(caller) < UNREAD_MAX:
+        unread = server.accepted[caller] + server.gate.count_unread(caller)
+        if unread >= UNREAD_MAX:
+            server.queue.record_unread_refusal(caller)
+        elif unread >= server.queue.get_seat_limit(caller):
+            # A quiet caller would wait while calls are read that then find no seat. Healthy callers
+            # have such bursts too, so this refusal must not prolong the overload.
+            server.queue.record_refusal(caller)
+        else:
             if not server.accepted:
                 asyncio.get_running_loop().call_soon(server.accepted.clear)
             server.accepted[caller] += 1
             return None
-        server.queue.record_unread_refusal(caller)
         return _build_refusal(_QUEUE_IS_LONG, compute_retry_delay_ms(UNREAD_RETRY_S))
 
     def open(self, presented: Principal | None, caller: Principal | None, context: Any) -> OpenCall:
@@ -300,7 +306,13 @@ class MethodAdmission:
         if open_call.is_from_server:
             account = ""  # A router with few calls is not quiet, because those are large batches.
         open_call.seat = self._server.queue.admit(
-            open_call.caller, account, self._path, budget_s, bulkhead, is_relay=open_call.is_relayed
+            open_call.caller,
+            account,
+            self._path,
+            budget_s,
+            bulkhead,
+            is_relay=open_call.is_relayed,
+            size_bytes=open_call.request_bytes,
         )
         return open_call.seat
 

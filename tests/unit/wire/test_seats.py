@@ -527,6 +527,48 @@ async def test_calls_that_arrive_together_count_before_their_tasks_start(server,
         await asyncio.sleep(0)
 
 
+async def test_beside_a_quiet_caller_an_overloaded_one_is_read_only_as_far_as_it_has_seats():
+    """Such a refusal does not prolong the overload, and the limit ends with the protection."""
+    now_s = 0.0
+    shared = admission.Admission(CallerLimiter(CallerLimits()), AdmissionControl(100, 100))
+    queue = shared.queue = fair_queue.FairQueue(now=lambda: now_s)
+    shared.remember_peer(SERVICE, Context(), is_from_server=False)
+    method = admission.MethodAdmission(shared, READ, streaming=False)
+
+    def count_accepted():
+        shared.accepted.clear()
+        return [method.refuse_unread(Context()) for _ in range(20)].count(None)
+
+    seats = [queue.admit(SERVICE, "alice", READ, math.inf) for _ in range(fair_queue.QUIET_RATIO)]
+    queue.admit("service/quiet", "bob", READ, math.inf).release()
+    seats.append(queue.admit(SERVICE, "alice", READ, math.inf))
+    assert count_accepted() == 20
+
+    queue.record_unread_refusal(SERVICE)
+    now_s += 0.75 * fair_queue.UNREAD_OVERLOADED_S
+    assert count_accepted() == fair_queue.BUSY_SEATS_MIN
+    now_s += 0.75 * fair_queue.UNREAD_OVERLOADED_S
+    assert count_accepted() == 20
+
+    now_s += fair_queue.QUIET_S
+    queue.record_unread_refusal(SERVICE)
+    assert count_accepted() == 20
+    for each in seats:
+        each.release()
+
+
+async def test_the_seats_of_a_call_follow_the_size_of_its_request():
+    """The queue learns the size of the request that the interceptor has read."""
+    server = Server()
+    server.released.set()
+    server.queue.admit = Mock(wraps=server.queue.admit)
+    context = Context()
+    context.requests.put_nowait(bytes(700))
+    await (await server.call(context, is_sent=False))
+    assert server.started == 1
+    assert server.queue.admit.call_args.kwargs["size_bytes"] == 700
+
+
 @pytest.mark.parametrize(
     ("busy", "quiet", "is_limited"),
     [

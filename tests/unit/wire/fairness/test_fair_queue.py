@@ -235,6 +235,41 @@ def test_quiet_accounts_have_a_few_seats_beside_a_busy_account(monkeypatch):
     assert run_in_virtual_time(run()) == [False, True, True, False]
 
 
+@pytest.mark.parametrize("quiet", ["quiet", "busy"])
+@pytest.mark.parametrize(("width", "started"), [(1, 6), (2, 3), (3, 2), (6, 1), (100, 1)])
+def test_large_requests_take_several_seats_beside_a_quiet_caller_or_account(quiet, width, started):
+    """They all start while nobody needs protection, and return all their seats when they end."""
+
+    async def run():
+        queue = FairQueue(now=asyncio.get_running_loop().time)
+        size_bytes = width * fair_queue.SEAT_BYTES - 1
+        seats = [queue.admit("busy", "busy", "call", 20, size_bytes=size_bytes) for _ in range(8)]
+        assert all(each.started_s is not None for each in seats)
+        queue.admit(quiet, "quiet", "call", 20).release()
+        later = [queue.admit("busy", "busy", "call", 20, size_bytes=size_bytes) for _ in range(8)]
+        for each in seats:
+            each.release()
+        return sum(each.started_s is not None for each in later)
+
+    assert run_in_virtual_time(run()) == started
+
+
+@pytest.mark.parametrize(("count", "is_quiet"), [(1, False), (2, True)])
+def test_two_large_requests_make_a_caller_busy(count, is_quiet):
+    """A single one does not, however large it is, and the earlier ones leave no trace."""
+
+    async def run():
+        queue = FairQueue(now=asyncio.get_running_loop().time)
+        queue.admit("importer", "a", "call", 20, size_bytes=50_000_000).release()
+        for _ in range(3):
+            queue.admit("third", "c", "call", 20)
+        for _ in range(count):
+            queue.admit("importer", "a", "call", 20, size_bytes=50_000_000)
+        return queue.admit("webmail", "b", "call", 20).is_quiet
+
+    assert run_in_virtual_time(run()) == is_quiet
+
+
 def test_a_quiet_caller_does_not_leave_distant_replicas_idle():
     """Calls that are on their way delay nobody, so the busy caller gets seats for them."""
 
@@ -353,7 +388,9 @@ def test_every_way_to_leave_returns_the_seat():
         async def call():
             names = (chooser.choice("aaaaaaaaab"), chooser.choice(["", "x", "x", "x", "y"]))
             budget_s = chooser.choice([0.0, 0.1, 5, math.inf])
-            async with queue.admit(*names, "call", budget_s, chooser.choice([0, 1])):
+            size_bytes = chooser.choice([0, 0, 1_000_000, 10_000_000])
+            bulkhead = chooser.choice([0, 1])
+            async with queue.admit(*names, "call", budget_s, bulkhead, size_bytes=size_bytes):
                 await asyncio.sleep(chooser.random())
                 if chooser.random() < 0.2:
                     raise errors.InternalError
@@ -372,6 +409,7 @@ def test_every_way_to_leave_returns_the_seat():
     assert not queue.has_backlog("a")
     assert {(each.running, each.waiting) for each in ledger.totals.values()} == {(0, 0)}
     assert [(each.running, each.demand) for each in queue._bulkheads.values()] == [(0, 0), (0, 0)]
+    assert {(each.held_seats, each.wanted_seats) for each in queue._callers.values()} == {(0, 0)}
 
 
 def test_the_records_of_callers_and_accounts_are_bounded():
