@@ -24,7 +24,7 @@ UNTRUSTED_ISSUER_CODES = (2, 7, 18, 19, 20, 21)
 
 
 class WrongServerError(errors.UnavailableError):
-    """The listener at an address is not a mailraft server, or TLS authentication failed."""
+    """The listener at an address is not a mailraft server, or it refuses the certificate."""
 
 
 def probe_server(address: str, credentials: AnyCredentials) -> None:

@@ -176,6 +176,8 @@ def fail(output: Output, reason: str, message: str, hint: str, code: ExitCode) -
 def _find_hint(error: errors.MailraftError) -> str:
     if "permissions" in error.metadata:
         return ""  # The message has the remedy, and an administrator may lack the permission too.
+    if isinstance(error.__cause__, errors.CertificateRevokedError):
+        error = error.__cause__
     return next((hint for kind, hint in _HINTS if isinstance(error, kind)), "")
 
 

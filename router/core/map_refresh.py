@@ -21,6 +21,7 @@ from mailraft.router.core.methods import METHODS, ApiMethod
 from mailraft.router.core.table import ClusterTopology
 from mailraft.v1 import cluster_pb2
 from mailraft.wire import errors
+from mailraft.wire.probe import WrongServerError
 
 # The time limit of one refresh, over all servers that it queries.
 REFRESH_TIMEOUT_S = 3.0
@@ -71,6 +72,7 @@ class MapQuery(ServerQuery[cluster_pb2.ClusterMap]):
         super().__init__(GET_MAP, request, list(dict.fromkeys(candidates)))
         self._known_epoch = known_epoch
         self._unanswered = len(self.addresses)
+        self._revocations: list[errors.CertificateRevokedError] = []
 
     @property
     def is_finished(self) -> bool:
@@ -80,6 +82,8 @@ class MapQuery(ServerQuery[cluster_pb2.ClusterMap]):
 
     def record(self, outcome: Message | errors.MailraftError) -> bool:
         self._unanswered -= 1
+        if isinstance(outcome, errors.CertificateRevokedError):
+            self._revocations.append(outcome)
         if isinstance(outcome, errors.MailraftError):
             self._last_failure = outcome.message
             return False
@@ -88,6 +92,14 @@ class MapQuery(ServerQuery[cluster_pb2.ClusterMap]):
         if is_newer or self._result is None:
             self._result = outcome.map
         return is_newer
+
+    def result(self) -> cluster_pb2.ClusterMap:
+        """Also raises WrongServerError if every server has refused a revoked certificate."""
+        if self._revocations and len(self._revocations) == len(self.addresses):
+            # As after a failed handshake, a call gives up at once, but a server keeps waiting.
+            refusal = self._revocations[0]
+            raise WrongServerError(refusal.message) from refusal
+        return super().result()
 
 
 class RefreshQuery(MapQuery):

@@ -27,9 +27,10 @@ from leaked_keys import (
     wait_for_outcome,
     watch_map,
 )
-from mailraft.client import AsyncClient
+from mailraft.client import AsyncClient, Client
 from mailraft.cluster.ops.certs import authority, revocation_file
 from mailraft.cluster.ops.operator import AdminClient
+from mailraft.router.core.map_refresh import MapQuery
 from mailraft.router.server import service
 from mailraft.v1 import (
     account_pb2,
@@ -43,6 +44,7 @@ from mailraft.v1 import (
 )
 from mailraft.wire import errors, feature_levels
 from mailraft.wire.credentials import Credentials, open_channel
+from mailraft.wire.probe import WrongServerError
 from mailraft.wire.server import access, factory
 from mailraft.wire.server.access import Role
 from site_builder import serve_router
@@ -129,6 +131,31 @@ async def test_open_connections_and_streams_are_refused(
     assert "mailraft.v1.MessageService/Watch" in {each["method"] for each in refusals}
     [record] = [each for each in ports.read_audit_log("node") if "revocations" in each]
     assert (record["caller"], record["revocations"][0]["serial"]) == ("operator/admin", serial)
+
+
+async def test_a_new_client_names_the_revocation_instead_of_an_outage(ports: ServingPorts) -> None:
+    """It does not retry until its deadline, unless another of its addresses might accept it."""
+    address = ports.addresses["node"]
+    await run(ports, "revoke client")
+
+    async with AsyncClient(address, certs=ports.certs) as client:
+        with pytest.raises(WrongServerError, match="has been revoked"):
+            await client.get_account("alice")
+    with (
+        Client(address, certs=ports.certs) as blocking,
+        pytest.raises(WrongServerError, match="has been revoked"),
+    ):
+        await asyncio.to_thread(blocking.get_account, "alice")
+    line = f"account list --server {address} --certs {ports.certs}/client.pem"
+    result = await asyncio.to_thread(run_line, line)
+    assert "has been revoked" in result.stderr
+    assert "have it renewed" in result.stderr
+
+    query = MapQuery(["refusing", "stopped"])
+    query.record(errors.CertificateRevokedError())
+    query.record(errors.UnavailableError())
+    with pytest.raises(errors.UnavailableError, match="no server responded"):
+        query.result()
 
 
 async def test_a_name_covers_earlier_certificates_but_no_renewal(ports: ServingPorts) -> None:
