@@ -45,6 +45,12 @@ def find_last_release(changelog: str) -> Release | None:
     return next((release for release in parse_releases(changelog) if release.commit), None)
 
 
+def find_previous_release(changelog: str, version: str) -> Release | None:
+    """Return the newest recorded release other than `version`, which is upgraded from it."""
+    others = (each for each in parse_releases(changelog) if each.version != version)
+    return next((release for release in others if release.commit), None)
+
+
 if __name__ == "__main__":
     for release in parse_releases(CHANGELOG.read_text("utf-8")):
         print(release.version, release.commit or PENDING)

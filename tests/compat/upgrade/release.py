@@ -9,10 +9,11 @@ from __future__ import annotations
 import fcntl
 import subprocess
 import sys
+import tomllib
 from dataclasses import dataclass
 from pathlib import Path
 
-from releases import CHANGELOG, find_last_release, parse_releases
+from releases import CHANGELOG, find_previous_release, parse_releases
 
 ROOT = Path(__file__).parents[3]
 INSTALL_DEADLINE_S = 600.0
@@ -32,10 +33,12 @@ class InstalledRelease:
 
 
 def install_release(version: str = "") -> InstalledRelease:
-    """Return a release, by default the last one, installing it first if necessary."""
+    """Return a release, by default the one before this tree, installing it if necessary."""
     changelog = CHANGELOG.read_text("utf-8")
     releases = {each.version: each for each in parse_releases(changelog)}
-    release = releases[version] if version else find_last_release(changelog)
+    project = tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))["project"]
+    previous = find_previous_release(changelog, project["version"])
+    release = releases[version] if version else previous
     assert release is not None, "CHANGELOG.md records no released commit"
     assert release.commit is not None
     directory = ROOT / "build" / "releases" / f"{release.version}-{release.commit[:12]}"

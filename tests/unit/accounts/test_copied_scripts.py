@@ -106,7 +106,7 @@ def test_a_script_does_not_outgrow_its_limit(monkeypatch):
     assert problem.startswith("would be too large")
 
 
-@pytest.mark.parametrize("level", [feature_levels.RELEASED_LEVEL, feature_levels.LEVEL])
+@pytest.mark.parametrize("level", [feature_levels.UNIQUE_IDS - 1, feature_levels.LEVEL])
 async def test_a_rename_translates_scripts(tmp_path, level):
     """It names the scripts that it cannot translate."""
     async with InProcessSite(tmp_path, feature_level=level) as site:

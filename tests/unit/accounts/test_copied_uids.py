@@ -74,7 +74,7 @@ async def open_mirror(client):
     return AccountMirror(client, ANN, await client.get_account(AMY))
 
 
-@pytest.mark.parametrize("level", [feature_levels.RELEASED_LEVEL, feature_levels.LEVEL])
+@pytest.mark.parametrize("level", [feature_levels.UNIQUE_IDS - 1, feature_levels.LEVEL])
 async def test_a_rename_keeps_uids_and_uidnext(tmp_path, level):
     """The UIDVALIDITY changes all the same."""
     async with InProcessSite(tmp_path, feature_level=level) as site:

@@ -96,7 +96,7 @@ async def test_a_restored_account_has_new_ids(site, tmp_path, way):
         assert not await add_objects(client, name, "c") & used
 
 
-@pytest.mark.parametrize("level", [feature_levels.RELEASED_LEVEL, feature_levels.UNIQUE_IDS])
+@pytest.mark.parametrize("level", [feature_levels.UNIQUE_IDS - 1, feature_levels.UNIQUE_IDS])
 async def test_a_rebuilt_cluster_has_new_ids(tmp_path, level):
     """The IDs of an earlier feature level, which count from 1, name nothing there either."""
     found = []
@@ -109,7 +109,7 @@ async def test_a_rebuilt_cluster_has_new_ids(tmp_path, level):
     assert ({"M1", "T1", "F2"} <= found[0]) == (level < feature_levels.UNIQUE_IDS)
 
 
-@pytest.mark.parametrize("level", [feature_levels.RELEASED_LEVEL, feature_levels.UNIQUE_IDS])
+@pytest.mark.parametrize("level", [feature_levels.UNIQUE_IDS - 1, feature_levels.UNIQUE_IDS])
 async def test_a_saved_blob_id_names_nothing_in_a_rebuilt_cluster(tmp_path, level):
     """The same position of the log holds other mail there, which no call may reach by that ID."""
     async with InProcessSite(tmp_path / "trial", feature_level=level) as site:

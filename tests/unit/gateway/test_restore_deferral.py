@@ -319,7 +319,7 @@ async def test_mail_flows_while_the_map_cannot_be_read(site):
 async def test_an_interrupted_restore_defers_mail_at_the_released_level(tmp_path, monkeypatch):
     """The accounts are back, but the aliases are not. The next run ends the deferral."""
     store = DirectoryStore(tmp_path / "store", create=True)
-    level = feature_levels.RELEASED_LEVEL
+    level = feature_levels.CLUSTER_RESTORE - 1
     async with (
         InProcessSite(tmp_path / "old", fixed_port=True, feature_level=level) as old,
         BackupNodeClient(old.map, Insecure()) as nodes,

@@ -31,7 +31,7 @@ ANN, AMY = "ann", "amy"
 @pytest.fixture
 async def site(tmp_path):
     """Yield a node whose IDs count from 1, where ann has a filter and a message, and amy not."""
-    level = feature_levels.RELEASED_LEVEL
+    level = feature_levels.UNIQUE_IDS - 1
     async with InProcessSite(tmp_path / "node", feature_level=level, fixed_port=True) as site:
         client = site.connect()
         await create_filter(client)

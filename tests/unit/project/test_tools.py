@@ -25,6 +25,13 @@ def test_a_release_is_known_once_its_commit_is_entered() -> None:
     assert releases.find_last_release(NEW) is None
 
 
+def test_a_release_is_not_upgraded_from_itself() -> None:
+    """The upgrade tests of a release start from the one before, until the next version begins."""
+    changelog = f"{NEW.replace(PENDING, 'b' * 40)}\n{OLD}\n"
+    assert releases.find_previous_release(changelog, "0.2.0") == Release("0.1.0", "a" * 40)
+    assert releases.find_previous_release(changelog, "0.3.0.dev0") == Release("0.2.0", "b" * 40)
+
+
 def test_short_hash_is_rejected() -> None:
     """A release marker without a full commit hash is an error, and is not treated as pending."""
     with pytest.raises(ValueError, match=r"0\.1\.0"):

@@ -189,7 +189,7 @@ async def test_a_repeated_restore_undoes_nothing(old, tmp_path):
 async def test_other_clusters_get_a_copy(old, tmp_path, obstacle):
     """Whatever the cluster has is kept, and the operator learns why the IDs change."""
     await old.back_up()
-    level = feature_levels.RELEASED_LEVEL if obstacle == "level" else None
+    level = feature_levels.CLUSTER_RESTORE - 1 if obstacle == "level" else None
     async with ControlledSite(tmp_path / "new", feature_level=level) as new:
         if obstacle == "account":
             await new.client.create_account("early")
