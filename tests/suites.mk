@@ -2,8 +2,8 @@
 
 COMMIT_SUITES := lint test costly slow-units smoke interop logins
 NIGHTLY_SUITES := slow-models slow-cluster cluster faults overload quorum witness-faults neighbours memory-budget hosted-domains runbooks alerts doctor setup load-test upgrade cold-storage backup mail-clients idle-connections rspamd staged-migration migration roundtrip real-mail fetch-responses thread-orders web-pages web-sso site-search extras examples go-example notifications lowest-versions newest-versions newest-python mutants contract-mutants cold-mutants new-seeds sim disasters split-sim cold-splits lost-disk-sim quorum-sim control-sim migration-model identity-model readers query-model account-model admin-races imap-model sharing-model jmap-model imap-dovecot acl-dovecot grpc-soak long-links ageing read-your-writes domain-rename sieve-faults send-faults search-index sieve-dovecot damage-sweep hostile fuzz fuzz-native schemathesis
-RELEASE_SUITES := hosts dovecot-round-trip image kubernetes ceph object-lock imaptest acl-james sieve-suite sieve-distributions
-SUITES_WITH_PART := costly slow-units smoke interop logins slow-models slow-cluster cluster faults overload quorum witness-faults neighbours memory-budget hosted-domains runbooks alerts doctor setup load-test upgrade cold-storage backup mail-clients idle-connections rspamd staged-migration migration roundtrip real-mail fetch-responses thread-orders web-pages web-sso site-search extras examples go-example notifications long-links hostile fuzz fuzz-native schemathesis hosts dovecot-round-trip image kubernetes ceph object-lock imaptest
+RELEASE_SUITES := hosts host-upgrades virtual-machine dovecot-round-trip image kubernetes ceph object-lock imaptest acl-james sieve-suite sieve-distributions
+SUITES_WITH_PART := costly slow-units smoke interop logins slow-models slow-cluster cluster faults overload quorum witness-faults neighbours memory-budget hosted-domains runbooks alerts doctor setup load-test upgrade cold-storage backup mail-clients idle-connections rspamd staged-migration migration roundtrip real-mail fetch-responses thread-orders web-pages web-sso site-search extras examples go-example notifications long-links hostile fuzz fuzz-native schemathesis hosts host-upgrades virtual-machine dovecot-round-trip image kubernetes ceph object-lock imaptest
 SUITES_WITH_VARIANTS := clusters operations peers corpus browser mutations simulations models workloads fuzzers containers buckets
 
 .PHONY: clusters
@@ -48,7 +48,7 @@ fuzzers: $(VENV)
 
 .PHONY: containers
 containers: $(VENV)
-	@$(call run_suites,hosts dovecot-round-trip image)
+	@$(call run_suites,hosts host-upgrades virtual-machine dovecot-round-trip image)
 
 .PHONY: buckets
 buckets: $(VENV)
@@ -384,7 +384,15 @@ schemathesis: $(VENV)
 
 .PHONY: hosts
 hosts: $(VENV)
-	@$(PYTEST) tests/system/hosts --exitfirst -k "$(TRIAL)" -s -v
+	@$(PYTEST) tests/system/hosts --ignore tests/system/hosts/test_debian_upgrade.py --ignore tests/system/hosts/test_virtual_machine.py --exitfirst -k "$(TRIAL)" -s -v
+
+.PHONY: host-upgrades
+host-upgrades: $(VENV)
+	@$(PYTEST) tests/system/hosts/test_debian_upgrade.py --exitfirst -k "$(TRIAL)" -s -v
+
+.PHONY: virtual-machine
+virtual-machine: $(VENV)
+	@$(PYTEST) tests/system/hosts/test_virtual_machine.py --exitfirst -k "$(TRIAL)" -s -v
 
 .PHONY: dovecot-round-trip
 dovecot-round-trip: $(VENV)
