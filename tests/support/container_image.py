@@ -79,7 +79,7 @@ class ImageStore:
         debian = debian_hosts.build_root(debian_hosts.DEBIAN_13)
         base = self.run("from", "scratch")
         base_root = self.run("mount", base)
-        subprocess.run(["cp", "--archive", f"{debian}/.", base_root], check=True)
+        debian_hosts.copy_root(debian, base_root)
         shutil.rmtree(base_root + debian_hosts.WHEELS)
         shutil.rmtree(base_root + debian_hosts.CONDA_PACKAGES, ignore_errors=True)
         python = "/usr/local/python"

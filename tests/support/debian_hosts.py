@@ -100,6 +100,13 @@ def build_root(release: Release) -> Path:
     return root
 
 
+def copy_root(root: Path, target: Path | str) -> None:
+    """Copy a shared root file system into a directory, while no other suite adds to it."""
+    with root.with_suffix(".lock").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        _run("cp", "--archive", f"{root}/.", target)
+
+
 def create_python(prefix: Path, *options: str, cache: Path | None = None) -> None:
     """Run micromamba for conda-forge's Python, optionally with another cache of packages."""
     variables = [f"CONDA_PKGS_DIRS={cache}"] if cache else []

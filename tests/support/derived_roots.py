@@ -25,7 +25,7 @@ def derive_root(release: debian_hosts.Release, name: str, commands: Sequence[str
         if marker.exists() and marker.read_text() == script:
             return root
         shutil.rmtree(root, ignore_errors=True)
-        subprocess.run(["cp", "--archive", base, root], check=True)
+        debian_hosts.copy_root(base, root)
         for each in ("resolv.conf", "hosts"):
             shutil.copyfile(f"/etc/{each}", root / "etc" / each)
         # The packages would otherwise start their services on the ports of this machine.
