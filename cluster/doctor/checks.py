@@ -59,6 +59,9 @@ def select_checks(only: Sequence[str], skip: Sequence[str]) -> list[str]:
     for name in (*only, *skip):
         if name not in CHECKS:
             raise SettingsError(f"unknown check {name!r}", f"the checks are {', '.join(CHECKS)}")
+    if "postfix" in skip and "postmaster" not in only:
+        # This check also reads Postfix, and the scripts for 1.0.0 do not know its name.
+        skip = [*skip, "postmaster"]
     return [name for name in CHECKS if (name in only or not only) and name not in skip]
 
 

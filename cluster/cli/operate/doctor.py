@@ -71,6 +71,7 @@ def doctor(
 
     The checks are settings, packages, certificates, clock, disks, encryption, units, ports,
     cluster, processes, services, cold, web, jmap, postfix, domains, postmaster, delivery and dns.
+    Omitting postfix also omits postmaster.
 
     The delivery check sends a message through Postfix to a
     temporary account, reads it over IMAP, and deletes the account. On an installed host, run the
