@@ -14,7 +14,9 @@ import pytest
 from tests.unit.router.fakes import INSECURE, FakeCluster, FakeNode, fake_cluster, find_method
 
 from mailraft.router.aio.dispatch import Dispatcher
+from mailraft.router.aio.pool import NodeConnection
 from mailraft.router.blocking.dispatch import BlockingDispatcher
+from mailraft.router.blocking.nodes import BlockingClusterView
 from mailraft.router.core import attempts, silence_probe
 from mailraft.router.core.methods import METHODS, ApiMethod, Duration, Route
 from mailraft.router.core.retries import RetryState
@@ -37,6 +39,30 @@ HANG_S = 40.0  # A read that waits for its deadline fails the test.
 def endless_attempts(monkeypatch: pytest.MonkeyPatch) -> None:
     """Give a long attempt the whole deadline, so that only a probe can end it."""
     monkeypatch.setattr(attempts, "LONG_ATTEMPT_TIMEOUT_S", DEADLINE_S)
+
+
+@pytest.fixture
+def sent(monkeypatch: pytest.MonkeyPatch) -> set[tuple[str, str]]:
+    """Collect the address and the method of each call that a dispatcher starts.
+
+    A fake node shares the test's event loop. If that stalls, a caller can abandon its call before
+    the node has counted it.
+    """
+    calls = set()
+
+    def record(owner, name, describe):
+        original = getattr(owner, name)
+
+        def start(self, *arguments, **options):
+            calls.add(describe(self, *arguments))
+            return original(self, *arguments, **options)
+
+        monkeypatch.setattr(owner, name, start)
+
+    record(BlockingClusterView, "_get_callable", lambda _, address, method: (address, method.name))
+    for name in ("unary", "stream"):
+        record(NodeConnection, name, lambda node, method, *_: (node.address, method.name))
+    return calls
 
 
 class Caller:
@@ -111,8 +137,8 @@ def freeze(node: FakeNode) -> None:
         pytest.param(common_pb2.CONSISTENCY_UNSPECIFIED, False, marks=pytest.mark.slow),
     ],
 )
-async def test_every_read_leaves_a_frozen_node(kind: str, level: int, direct: bool) -> None:
-    """Each read of the API first reaches the frozen node, and is then served by another one."""
+async def test_every_read_leaves_a_frozen_node(kind: str, level: int, direct: bool, sent) -> None:
+    """Each read of the API first goes to the frozen node, and is then served by another one."""
     async with fake_cluster(shards=1) as cluster, AsyncExitStack() as stack:
         callers = [
             await stack.enter_async_context(connect(cluster, kind, direct=direct)) for _ in READS
@@ -131,7 +157,8 @@ async def test_every_read_leaves_a_frozen_node(kind: str, level: int, direct: bo
     }
     assert not failed
     # A dispatcher may answer the requests for the cluster map itself.
-    assert {each.name for each in READS if each.route is not Route.MAP} <= frozen.calls.keys()
+    tried = {name for address, name in sent if address == frozen.address}
+    assert {each.name for each in READS if each.route is not Route.MAP} <= tried
 
 
 @pytest.mark.parametrize("kind", ["asyncio", "blocking"])
