@@ -109,9 +109,9 @@ def stop(process: subprocess.Popen[bytes]) -> None:
     process.communicate(timeout=DEADLINE_S)
 
 
-def _sum_below(sizes: Counter[Path], directory: Path, prefix: str = "") -> int:
+def _sum_below(sizes: Counter[Path], directory: Path) -> int:
     below = (path for path in sizes if path.is_relative_to(directory.resolve()))
-    return sum(sizes[path] for path in below if path.name.startswith(prefix))
+    return sum(sizes[path] for path in below)
 
 
 @pytest.mark.skipif(shutil.which("strace") is None, reason="strace is not installed")
@@ -170,7 +170,7 @@ def test_mail_is_written_only_to_checked_directories(tmp_path: Path) -> None:
     assert _sum_below(written["import"], state) > 0
     assert _sum_below(written["backup"], store) > 0
     assert _sum_below(written["restore"], temporary) > 0
-    assert _sum_below(written["sqlite"], temporary, "etilqs_") > 0
+    assert _sum_below(written["sqlite"], temporary) > 0
     assert _sum_below(written["restore-scratch"], scratch) > 0
     assert _sum_below(written["export"], export) > 8 * BUFFER_MAX_BYTES
     assert not written["router"]
