@@ -197,7 +197,9 @@ async def _restore_account(
     numbers = []
 
     async def deliver() -> None:
-        numbers.append(await client_steps.deliver(history, account, rng))
+        # A delivery that times out may still be stored, so it counts too.
+        numbers.append(history.message_factory.count + 1)
+        await client_steps.deliver(history, account, rng)
 
     calls = rng.choice((0, rng.randrange(4, 12))) if rng is not None else 0
     work = product.restore_account(
@@ -213,7 +215,7 @@ async def _restore_account(
         await history.run_with_event(work, calls, deliver)
     # The message is taken from the state in which it arrived, because the restore may remove it.
     versions = history.timeline.list_versions(account)
-    arrived = {n: next(e.messages[n] for e in versions if n in e.messages) for n in numbers if n}
+    arrived = {n: e.messages[n] for e in reversed(versions) for n in numbers if n in e.messages}
     return AccountModel(messages=arrived)
 
 

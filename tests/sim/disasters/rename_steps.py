@@ -28,11 +28,13 @@ async def rename(history: DisasterHistory, rng: Random) -> bool:
     history.renames.append((old, new))
     history.log(f"rename {old} to {new}")
     before = history.accounts
-    arrived = []
+    arrived, uncertain = set(), set()
 
     async def deliver() -> None:
+        number = history.message_factory.count + 1
         with suppress(errors.AccountNotFoundError, errors.OverloadedError):  # It is frozen.
-            arrived.append(await client_steps.deliver(history, old, rng))
+            is_acknowledged = await client_steps.deliver(history, old, rng)
+            (arrived if is_acknowledged else uncertain).add(number)
 
     with _allow_rename(history, old):
         has_ended = False
@@ -44,7 +46,9 @@ async def rename(history: DisasterHistory, rng: Random) -> bool:
             work = _run_rename(history, old, new)
             await history.run_with_event(work, rng.randrange(60), deliver)
     await history.cluster.settle()
-    _check_renamed(history, before, old, new, set(filter(None, arrived)))
+    # A delivery that has timed out may still have been stored.
+    arrived |= uncertain & history.accounts.get(new, AccountModel()).messages.keys()
+    _check_renamed(history, before, old, new, arrived)
     return True
 
 
