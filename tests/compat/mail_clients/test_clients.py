@@ -255,7 +255,8 @@ def test_imapclient(imap: IMAPClient) -> None:
     imap.multiappend("Entwürfe/alt", unusual_messages)
     imap.select_folder("Entwürfe/alt")
     fetched = imap.fetch(imap.sort("SUBJECT"), ["ENVELOPE", "BODYSTRUCTURE", "BODY[]"])
-    with_crlf = [re.sub(rb"\r?\n", b"\r\n", each) for each in unusual_messages]
+    # IMAPClient converts every kind of line ending before it sends a message.
+    with_crlf = [re.sub(rb"\r\n|\r|\n", b"\r\n", each) for each in unusual_messages]
     assert [fetched[uid][b"BODY[]"] for uid in sorted(fetched)] == with_crlf
 
 
