@@ -20,8 +20,10 @@ from tests.system.ageing.aged_site import AgedProcess, AgedSite
 from tests.system.ageing.simulated_time import DAY_S
 
 from mailraft.cluster.ops.metrics import fetch_page
+from mailraft.internal.v1.cold_pb2 import ColdShardRecord
 from mailraft.node.common.interfaces import META_GROUP
 from mailraft.node.engine import keys
+from mailraft.node.mailstore.cold.commands import RECENT_CLAIMS
 
 DELETION_LOG = "audit.jsonl.deletions-*"
 _DOCUMENT_FAMILIES = (keys._DOCUMENT, keys._DOCUMENT_CONTENT)
@@ -82,6 +84,18 @@ def classify_row(family: str, key: bytes) -> str:
     return f"account/{key[position]}"
 
 
+def measure_row(family: str, key: bytes, value: bytes) -> int:
+    """Return the size of a row, without the recent claims that a shard keeps on purpose.
+
+    That list has a limit, but a site with few elections needs more than five years to reach it.
+    """
+    if family == keys.STATE and key[keys.STATE_PREFIX_BYTES :] == keys.COLD_SHARD:
+        shard = ColdShardRecord.FromString(value)
+        del shard.claims[-RECENT_CLAIMS:]
+        value = shard.SerializeToString()
+    return len(key) + len(value)
+
+
 def classify_path(path: Path | str) -> str:
     """Return a path without its numbers and IDs."""
     return _ID.sub("#", str(path))
@@ -125,7 +139,7 @@ def _measure_storage(site: AgedSite) -> Counter[str]:
                 _add(census, "files", f"{process.name}/{kind}", size_bytes)
             if process.name == "n1":
                 for family, key, value in read_rows(site.cluster.data_folder(1)):
-                    _add(census, "rows", classify_row(family, key), len(key) + len(value))
+                    _add(census, "rows", classify_row(family, key), measure_row(family, key, value))
     census["days n1/deletion-log"] = _measure_deletion_log_days(site)
     for name, content in list(site.bucket.objects.items()):
         _add(census, "files", f"bucket/{classify_path(name)}", len(content))

@@ -2,7 +2,11 @@
 
 import pytest
 from tests.system.ageing import growth
-from tests.system.ageing.census import classify_path
+from tests.system.ageing.census import classify_path, measure_row
+
+from mailraft.internal.v1.cold_pb2 import ColdShardRecord
+from mailraft.node.engine import keys
+from mailraft.node.mailstore.cold.commands import RECENT_CLAIMS
 
 QUARTERS = range(20)
 
@@ -35,3 +39,13 @@ def test_paths_that_differ_in_their_ids_have_one_kind():
     """Otherwise each file would be a measure of its own, which never grows."""
     assert classify_path("chunks/ab/ab12cd") == classify_path("chunks/07/07f3e9") == "chunks/#/#"
     assert classify_path("data/db/000123.sst") == "data/db/#.sst"
+
+
+def test_only_the_claims_beyond_the_recent_ones_count():
+    """The recent claims of a shard have a limit, so only further ones are growth."""
+    key = bytes(keys.STATE_PREFIX_BYTES) + keys.COLD_SHARD
+    sizes = []
+    for count in (0, RECENT_CLAIMS, RECENT_CLAIMS + 1):
+        value = ColdShardRecord(claims=[bytes(16)] * count).SerializeToString()
+        sizes.append(measure_row(keys.STATE, key, value))
+    assert sizes[0] == sizes[1] < sizes[2]
