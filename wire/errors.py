@@ -229,6 +229,18 @@ def from_rpc_error(error: grpc.RpcError) -> MailraftError:
     return _from_code(call.code() or grpc.StatusCode.UNKNOWN, call.details() or "")
 
 
+def from_failed_attempt(error: grpc.aio.AioRpcError) -> MailraftError:
+    """Convert the error of an idempotent grpc.aio call that the caller would repeat.
+
+    A server that stops cancels its remaining calls, which is no different from a lost connection.
+    The caller's own cancellation never gets here, because it raises CancelledError.
+    """
+    failure = from_rpc_error(error)
+    if failure.code is grpc.StatusCode.CANCELLED and not failure.reason:
+        return UnavailableError("the server has cancelled the call, probably because it stops")
+    return failure
+
+
 def _from_code(
     code: grpc.StatusCode, message: str, retry_after_ms: int | None = None
 ) -> MailraftError:

@@ -511,7 +511,7 @@ class BackupNodeClient:
                 try:
                     return await send(node)
                 except grpc.aio.AioRpcError as error:
-                    rejection = errors.from_rpc_error(error)
+                    rejection = errors.from_failed_attempt(error)
                     if not rejection.retryable:
                         raise rejection from error
                     # The leader's error names the cause, and that of a follower does not.

@@ -359,7 +359,7 @@ class AdminClient:
             try:
                 return await call(request, timeout=timeout_s)
             except grpc.aio.AioRpcError as error:
-                failure = errors.from_rpc_error(error)
+                failure = errors.from_failed_attempt(error)
             if not _is_retryable(failure):
                 raise failure
             tried.add(address)

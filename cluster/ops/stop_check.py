@@ -38,7 +38,7 @@ async def request_stop_check(
                 stub = admin_pb2_grpc.AdminServiceStub(channel)
                 return await stub.CheckSafeToStop(request, timeout=CHECK_TIMEOUT_S)
         except grpc.aio.AioRpcError as rpc_error:
-            error = errors.from_rpc_error(rpc_error)
+            error = errors.from_failed_attempt(rpc_error)
         if error.code is grpc.StatusCode.UNIMPLEMENTED:
             failure = UnreachableError(
                 "this check needs a reachable node of release 0.7.0 or newer",

@@ -32,6 +32,7 @@ class ScriptedServer(cluster_pb2_grpc.ClusterServiceServicer, admin_pb2_grpc.Adm
         self.address = ""
         self.verdicts: list[admin_pb2.CheckSafeToStopResponse] = []
         self.is_controller = False
+        self.is_stopping = False
 
     def GetClusterMap(self, *_: Any) -> Any:
         """Return the map."""
@@ -43,6 +44,8 @@ class ScriptedServer(cluster_pb2_grpc.ClusterServiceServicer, admin_pb2_grpc.Adm
 
     def GetClusterStatus(self, _: Any, context: Any) -> Any:
         """Return a status if this is the controller."""
+        if self.is_stopping:
+            context.abort(grpc.StatusCode.CANCELLED, "CANCELLED")
         if not self.is_controller:
             context.abort(grpc.StatusCode.ABORTED, "")
         return admin_pb2.GetClusterStatusResponse(epoch=7)
@@ -98,6 +101,15 @@ async def test_a_hung_server_leaves_time_for_the_next(cluster: ScriptedCluster) 
     """The fallback is asked even if the first attempt lasts until the deadline."""
     fallbacks = [cluster.controller.address]
     client = operator.AdminClient(cluster.hung, Insecure(), deadline_s=0.7, fallbacks=fallbacks)
+    async with client:
+        assert (await client.status()).epoch == 7
+
+
+async def test_a_stopping_server_is_left_for_the_next(cluster: ScriptedCluster) -> None:
+    """It cancels its calls, as the node does whose removal a command is following."""
+    cluster.follower.is_stopping = True
+    fallbacks = [cluster.controller.address]
+    client = operator.AdminClient(cluster.follower.address, Insecure(), fallbacks=fallbacks)
     async with client:
         assert (await client.status()).epoch == 7
 
