@@ -15,7 +15,7 @@ from mailraft.internal.v1 import command_pb2, record_pb2
 from mailraft.node.common.interfaces import View
 from mailraft.node.engine import keys
 from mailraft.node.mailstore import rules
-from mailraft.node.mailstore.errors import MailstoreError
+from mailraft.node.mailstore.errors import MailstoreError, bad_field_error
 from mailraft.node.mailstore.splits import ownership
 from mailraft.node.mailstore.transaction import CommandContext
 from mailraft.v1 import error_pb2
@@ -25,6 +25,7 @@ from mailraft.wire.slots import compute_slot
 # This is added to the number of a round that also stores target pointers. Such a round thus follows
 # all others, and its number still tells which forced recoveries it covers.
 TARGET_ROUND_OFFSET: Final = 2**24
+_FOLDED_BYTES_MAX: Final = 2**16 - 1  # A key has two bytes for this length.
 
 
 def update(context: CommandContext, command: command_pb2.Command) -> command_pb2.Reply:
@@ -77,7 +78,14 @@ def read_rounds(view: View) -> record_pb2.NamePointersRecord:
 
 def get_key(pointer: command_pb2.NamePointer) -> bytes:
     """Return the storage key of a pointer."""
-    return keys.name_pointer(compute_slot(pointer.base_name), pointer.folded_name, pointer.name)
+    return build_key(compute_slot(pointer.base_name), pointer.folded_name, pointer.name)
+
+
+def build_key(slot: int, folded: str, name: str) -> bytes:
+    """Return the key of a pointer in a command. Raises BAD_FIELD if no key can hold its name."""
+    if len(folded.encode()) > _FOLDED_BYTES_MAX:
+        raise bad_field_error("the folded name of a pointer is too long")
+    return keys.name_pointer(slot, folded, name)
 
 
 def list_spellings(view: View, base_name: str, folded: str, count: int) -> list[str]:

@@ -17,6 +17,7 @@ from mailraft.internal.v1.command_pb2 import PointerChange
 from mailraft.internal.v1.record_pb2 import ArchivedSpellingsRecord
 from mailraft.node.common.interfaces import View
 from mailraft.node.engine import keys
+from mailraft.node.mailstore.accounts import name_pointers
 from mailraft.node.mailstore.errors import bad_field_error
 from mailraft.node.mailstore.splits import ownership
 from mailraft.node.mailstore.transaction import CommandContext, Transaction
@@ -27,11 +28,11 @@ ARCHIVED_SPELLINGS_MAX: Final = 4  # This is part of the meaning of a log entry.
 def apply(context: CommandContext, change: PointerChange) -> None:
     """Change a pointer, unless it has been written since the proposer read it."""
     txn = context.txn
-    key = keys.name_pointer(change.slot, change.folded_name, change.name)
+    if change.slot not in ownership.read_slots(txn):
+        return
+    key = name_pointers.build_key(change.slot, change.folded_name, change.name)
     stored = txn.get(key)
     if stored is None or parse_mark_ms(stored) != change.expected_mark_ms:
-        return
-    if change.slot not in ownership.read_slots(txn):
         return
     match change.action:
         case PointerChange.ACTION_MARK:

@@ -389,6 +389,20 @@ class _CommandLog:
                 self.blob.CopyFrom(reply.upload.blob)
 
 
+@pytest.mark.parametrize(("slot", "length"), [(2**31 - 1, 1), (compute_slot(ALICE), 2**16)])
+def test_a_pointer_that_no_key_can_hold_stops_no_replica(slot: int, length: int) -> None:
+    """Its command is ignored or rejected, and the shard applies the next one."""
+    log = _CommandLog()
+    removal = command_pb2.RemoveLeftovers()
+    removal.pointers.add(slot=slot, folded_name="a" * length)
+    log.apply("remove_leftovers", removal, 1)
+    update = command_pb2.UpdateNamePointers()
+    update.pointers.add(base_name=ALICE, folded_name="a" * length)
+    log.apply("update_name_pointers", update, 1)
+    log.apply("create_account", command_pb2.CreateAccount(), 1)
+    assert log.has_account()
+
+
 @pytest.mark.slow
 def test_log_commands() -> None:
     """The state machine applies or rejects every parsable command, and never crashes.
