@@ -94,7 +94,9 @@ def test_adoption(
     first.install(admin.open_bundle("mail1"), python=old_python)
     wait_for_health(admin)
 
-    for host in hosts[:3]:
+    for number, host in enumerate(hosts[:3], 1):
+        # The status can still have the last report of a node that was killed a moment ago.
+        wait_until(lambda node=f"n{number}": not admin.run("check", "safe-to-stop", node).exit_code)
         host.kill()
         host.install(admin.open_bundle(host.name))
         wait_for_health(admin)
