@@ -8,9 +8,9 @@ from pathlib import Path
 from typing import NamedTuple
 from unittest.mock import patch
 
-from tests.driver.proxies import ThreadedProxiedCluster
 from tests.system.faults.armed import FailingDiskChild
 from tests.system.faults.clocks import JumpingChild, faketime_library
+from tests.system.faults.network import ProxiedCluster
 from tests.system.faults.preloaded import FullDiskChild, SlowSyncsChild
 from tests.system.faults.traced import TracedChild, tracing_error
 
@@ -38,7 +38,7 @@ def _check_compiler() -> str:
     return "" if shutil.which("cc") else "the C compiler cc is not installed"
 
 
-PROXIES = Instrument(ThreadedProxiedCluster)
+PROXIES = Instrument(ProxiedCluster)
 STRACE = Instrument(TracedChild, tracing_error)
 FAKETIME = Instrument(JumpingChild, _check_faketime)
 SLOW_SYNCS = Instrument(SlowSyncsChild, _check_compiler)
@@ -53,7 +53,7 @@ def build_cluster(
     directory: Path, options: LocalOptions, instruments: Collection[Instrument]
 ) -> LocalCluster:
     """Return a cluster with these instruments, which a node that is added later also receives."""
-    cluster_class = ThreadedProxiedCluster if PROXIES in instruments else LocalCluster
+    cluster_class = ProxiedCluster if PROXIES in instruments else LocalCluster
     bases = tuple(each.base for each in _OF_NODES if each in instruments)
     if not bases:
         return cluster_class(directory, options)

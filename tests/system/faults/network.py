@@ -14,6 +14,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import socket
+import threading
 from collections.abc import Coroutine, Iterable
 from pathlib import Path
 from random import Random
@@ -139,12 +140,46 @@ class ProxyNetwork:
             sending.cancel()
 
 
+class ThreadedProxyNetwork(ProxyNetwork):
+    """Proxies that run on their own event loop, and are controlled from another one.
+
+    A workload can keep its event loop busy, especially with retries during an outage. Proxies on
+    that loop would then delay the traffic between the nodes, and so prolong the outage.
+    """
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._loop = asyncio.new_event_loop()
+        self._thread = threading.Thread(target=self._loop.run_forever, name="proxies", daemon=True)
+        self._thread.start()
+
+    async def cut(self, directions: Iterable[Direction]) -> None:
+        await self._run_in_thread(super().cut(directions))
+
+    async def close(self) -> None:
+        if self._loop.is_closed():
+            return
+        await self._run_in_thread(super().close())
+        self._loop.call_soon_threadsafe(self._loop.stop)
+        await asyncio.to_thread(self._thread.join)
+        self._loop.close()
+
+    def _begin(self, work: Coroutine[None, None, None]) -> None:
+        if threading.current_thread() is self._thread:
+            super()._begin(work)
+        else:
+            self._loop.call_soon_threadsafe(super()._begin, work)
+
+    async def _run_in_thread(self, work: Coroutine[None, None, None]) -> None:
+        await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(work, self._loop))
+
+
 class ProxiedCluster(LocalCluster):
     """A local cluster whose nodes reach each other only through the proxies of `network`."""
 
     def __init__(self, directory: Path, options: LocalOptions) -> None:
         super().__init__(directory, options)
-        self.network = ProxyNetwork()
+        self.network = ThreadedProxyNetwork()
 
     async def stop(self) -> None:
         await super().stop()

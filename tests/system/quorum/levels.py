@@ -22,6 +22,7 @@ MESSAGE = b"Subject: hello\r\n\r\nHello\r\n"
 DEADLINE_S = 5.0  # This applies to calls that should succeed.
 SHORT_DEADLINE_S = 2.0
 ELECTION_TIMEOUT_S = 10.0
+CATCH_UP_TIMEOUT_S = 6 * DEADLINE_S
 BOUND_MS = 3_000
 
 STRONGER: tuple[Any, ...] = (
@@ -95,12 +96,16 @@ async def assert_committed(mail: AsyncClient, args: Any) -> common_pb2.Served:
 
 
 async def wait_until_level_met(mail: AsyncClient, args: Any) -> None:
-    """Retry a delivery until enough replicas are reachable to meet its acknowledgement level."""
-    async with asyncio.timeout(10):
+    """Retry a delivery until enough replicas are reachable to meet its acknowledgement level.
+
+    If one of the router's attempts gets no response, it reports the rejection of a later attempt
+    as an unknown outcome.
+    """
+    async with asyncio.timeout(CATCH_UP_TIMEOUT_S):
         while True:
             try:
                 await assert_committed(mail, args)
-            except errors.QuorumUnavailableError, LevelNotMetError:
+            except errors.QuorumUnavailableError, errors.CommitUnknownError, LevelNotMetError:
                 await asyncio.sleep(0.1)
             else:
                 return

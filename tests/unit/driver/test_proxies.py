@@ -1,10 +1,10 @@
-"""Tests of the proxies that the driver places between nodes."""
+"""Tests of the proxies that the driver and the fault tests place between nodes."""
 
 from __future__ import annotations
 
 import socket
 
-from tests.driver.proxies import ThreadedProxyNetwork
+from tests.system.faults.network import ThreadedProxyNetwork
 
 from mailraft.cluster.control.topology.addresses import split_address
 
