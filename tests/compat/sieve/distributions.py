@@ -78,7 +78,7 @@ def read_mailcow(checkout: Path) -> Iterator[Setup]:
 def read_docker_mailserver(checkout: Path) -> Iterator[Setup]:
     """Yield the setups of docker-mailserver, whose start-up writes scripts from here-documents."""
     scripts = {}
-    for path in sorted((checkout / "target/scripts").rglob("*.sh")):
+    for path in sorted((checkout / "rootfs/usr/local/lib/dms").rglob("*.sh")):
         for name, text in _HERE_DOCUMENT.findall(path.read_text()):
             if _EXTERNAL_PROGRAM.search(text):
                 print(f"skipped, because it runs an external program: {path}, {name}.sieve")
