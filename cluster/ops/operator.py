@@ -33,6 +33,9 @@ from mailraft.wire.credentials import AnyCredentials
 
 DEADLINE_S = 10.0
 ATTEMPT_TIMEOUT_S = 3.0
+# Some calls wait for the controller's next poll of the nodes, which takes up to 6 s if a node is
+# silent. A router on the way allows its first attempt half of this time.
+POLLING_ATTEMPT_TIMEOUT_S = 15.0
 RETRY_DELAY_S = 0.2
 FINISHED = (job_pb2.JOB_STATE_SUCCEEDED, job_pb2.JOB_STATE_FAILED, job_pb2.JOB_STATE_CANCELLED)
 _PAGE_SIZE = 1_000
@@ -199,7 +202,7 @@ class AdminClient:
         await self._require_level(feature_levels.SPLITS)
         spec = job_pb2.JobSpec(split=job_pb2.SplitSpec(shard=shard, split_slot=slot))
         request = self._prepare_mutation(job_pb2.StartJobRequest(spec=spec), validate)
-        return (await self._call(lambda to: _Jobs(to).StartJob, request)).job
+        return (await self._call(lambda to: _Jobs(to).StartJob, request, polls_nodes=True)).job
 
     async def list_dominant_accounts(self) -> Sequence[admin_pb2.DominantAccount]:
         """List the accounts that a split cannot help.
@@ -227,7 +230,7 @@ class AdminClient:
     ) -> admin_pb2.RebalanceResponse:
         spec = job_pb2.RebalanceSpec(concurrent_moves=concurrent, leaders_only=leaders_only)
         request = self._prepare_mutation(admin_pb2.RebalanceRequest(rebalance=spec), validate)
-        return await self._call(lambda to: _Admin(to).Rebalance, request)
+        return await self._call(lambda to: _Admin(to).Rebalance, request, polls_nodes=True)
 
     # ---- certificates
 
@@ -261,7 +264,8 @@ class AdminClient:
         """
         request = admin_pb2.FinalizeUpgradeRequest(feature_level=feature_level)
         self._prepare_mutation(request, validate)
-        return (await self._call(lambda to: _Admin(to).FinalizeUpgrade, request)).feature_level
+        reply = await self._call(lambda to: _Admin(to).FinalizeUpgrade, request, polls_nodes=True)
+        return reply.feature_level
 
     # ---- settings
 
@@ -346,8 +350,14 @@ class AdminClient:
         self,
         method: Callable[[grpc.aio.Channel], Callable[..., Awaitable[Response]]],
         request: Message,
+        *,
+        polls_nodes: bool = False,
     ) -> Response:
-        """Make an RPC, and retry it after temporary errors until the deadline."""
+        """Make an RPC, and retry it after temporary errors until the deadline.
+
+        With `polls_nodes`, an attempt may outlast the deadline, because each retry would wait for
+        another poll.
+        """
         deadline = time.monotonic() + self._deadline_s
         address = self._address
         tried: set[str] = set()
@@ -356,6 +366,8 @@ class AdminClient:
             call = method(self._channels.connect(address))
             started = time.monotonic()
             timeout_s = max(0.1, min(deadline - started, ATTEMPT_TIMEOUT_S))
+            if polls_nodes:
+                timeout_s = POLLING_ATTEMPT_TIMEOUT_S
             try:
                 return await call(request, timeout=timeout_s)
             except grpc.aio.AioRpcError as error:
