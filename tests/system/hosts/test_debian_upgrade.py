@@ -24,6 +24,7 @@ from guide_site import (
     read_commands,
 )
 from mailraft.cluster.setup.host_bundle import STANDARD_EXTRAS
+from mailraft.wire.feature_levels import RELEASED_LEVEL
 from releases import parse_releases
 from tidy import ROOT
 
@@ -85,6 +86,15 @@ def _install_bundles(site: Site) -> None:
         site[name].run(f"sh {name}.bundle")
 
 
+def _upgrade_and_finalize(site: Site) -> None:
+    """Follow the manual, whose finalization asks for a confirmation if there is a new level."""
+    commands = read_commands("## Upgrade with bundles")
+    output = site.run(commands.replace("upgrade finalize", "upgrade finalize --yes"))
+    assert f"→{RELEASED_LEVEL}\n" in output
+    site.run("mailraft setup ~/mail")
+    _install_bundles(site)
+
+
 def test_hosts_without_python_keep_the_old_release(site: Site) -> None:
     """A new bundle changes nothing on a host that has only Debian's Python, and says what to do."""
     _unpack_old_release(site["workstation"])
@@ -122,7 +132,7 @@ def test_the_old_release_is_upgraded_and_rolled_back(site: Site) -> None:
             assert f"mailraft {OLD_RELEASE}\n" in site[name].run("mailraft version")
             _check_services(site, site[name], f"/usr/bin/python{python}")
 
-        site.follow("## Upgrade with bundles")
+        _upgrade_and_finalize(site)
         for name in FIRST_HOSTS:
             _check_services(site, site[name])
 
