@@ -21,8 +21,9 @@ from pathlib import Path
 from tools.suites.catalog import Target
 
 POLL_S = 0.2
-# A suite that hangs must not keep the level from ending.
-TIME_LIMIT_S = 90 * 60
+# A suite that hangs must not keep the level from ending. Beside other suites on two slow cores,
+# those with hosts and virtual machines need more than 90 minutes.
+TIME_LIMIT_S = 3 * 60 * 60
 # After an interruption, a suite has this long to stop its servers.
 STOP_LIMIT_S = 30
 # CI keeps only its output, so that must suffice to explain a failure.
