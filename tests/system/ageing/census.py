@@ -29,8 +29,9 @@ DELETION_LOG = "audit.jsonl.deletions-*"
 _DOCUMENT_FAMILIES = (keys._DOCUMENT, keys._DOCUMENT_CONTENT)
 # A word with a digit, or a hexadecimal number that happens to have none. RocksDB's directory is db.
 _ID = re.compile(r"[A-Za-z]*[0-9][0-9A-Za-z]*|(?<!data/)\b[a-f]{2,}\b")
-# The other values of labels come from the finite vocabulary of the code.
-_LABEL_WITH_ID = re.compile(r'(?<!\ble)="[^"]*[0-9]')
+# The other values of labels come from the finite vocabulary of the code. That includes the
+# bounds of buckets, and the internal methods, whose names contain the version of their package.
+_LABEL_WITH_ID = re.compile(r'(?<!\ble)="[^"]*(?<!\.v)[0-9]')
 _CACHE_SIZE = re.compile(r'^mailraft_memory_used_bytes\{kind="(\w+)"\} (\S+)', re.MULTILINE)
 
 
@@ -146,6 +147,11 @@ def _measure_storage(site: AgedSite) -> Counter[str]:
     return census
 
 
+def classify_series(labels: str) -> str:
+    """Return the unit of a series, which depends on whether one of its labels names an object."""
+    return "named series" if _LABEL_WITH_ID.search(labels) else "series"
+
+
 async def _measure_process(site: AgedSite, process: AgedProcess) -> Counter[str]:
     census: Counter[str] = Counter()
     for name, size in (await process.measure_heap()).items():
@@ -159,8 +165,7 @@ async def _measure_process(site: AgedSite, process: AgedProcess) -> Counter[str]
         page = await fetch_page(site.cluster.metrics_address(process.name))
         assert page, f"{process.name} does not return its metrics"
         for name, labels in re.findall(r"^(\w+)(\{.*\})? ", page, re.MULTILINE):
-            unit = "named series" if _LABEL_WITH_ID.search(labels) else "series"
-            census[f"{unit} {process.name}/{name}"] += 1
+            census[f"{classify_series(labels)} {process.name}/{name}"] += 1
         for kind, value in _CACHE_SIZE.findall(page):
             census[f"cached bytes {process.name}/{kind}"] = round(float(value))
     return census

@@ -2,7 +2,7 @@
 
 import pytest
 from tests.system.ageing import growth
-from tests.system.ageing.census import classify_path, measure_row
+from tests.system.ageing.census import classify_path, classify_series, measure_row
 
 from mailraft.internal.v1.cold_pb2 import ColdShardRecord
 from mailraft.node.engine import keys
@@ -39,6 +39,13 @@ def test_paths_that_differ_in_their_ids_have_one_kind():
     """Otherwise each file would be a measure of its own, which never grows."""
     assert classify_path("chunks/ab/ab12cd") == classify_path("chunks/07/07f3e9") == "chunks/#/#"
     assert classify_path("data/db/000123.sst") == "data/db/#.sst"
+
+
+def test_the_version_in_the_name_of_a_method_is_not_an_id():
+    """Each internal method gains a series with its first error, and their number is finite."""
+    method = 'method="mailraft.internal.v1.ControlService/ChangeMembers"'
+    assert classify_series(f'{{le="0.5",{method}}}') == "series"
+    assert classify_series(f'{{{method},node="n7"}}') == "named series"
 
 
 def test_only_the_claims_beyond_the_recent_ones_count():
