@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from typing import Any
 
 import grpc
@@ -15,48 +14,39 @@ from mailraft.v1 import admin_pb2, admin_pb2_grpc, job_pb2, job_pb2_grpc
 from mailraft.wire import feature_levels
 from mailraft.wire.credentials import Insecure
 
-POLL_S = 0.3
 
-
-class SlowController(admin_pb2_grpc.AdminServiceServicer, job_pb2_grpc.JobServiceServicer):
-    """A controller that polls the nodes again for each attempt of a call."""
+class RecordingController(admin_pb2_grpc.AdminServiceServicer, job_pb2_grpc.JobServiceServicer):
+    """A controller that records how long each call that needs a poll would wait for it."""
 
     def __init__(self) -> None:
-        self.polls = 0
+        self.timeouts_s: list[float] = []
 
-    async def Rebalance(self, *_: Any) -> Any:
-        """Respond after a poll."""
-        await self._poll()
+    async def Rebalance(self, _: Any, context: Any) -> Any:
+        """Record the timeout."""
+        self.timeouts_s.append(context.time_remaining())
         return admin_pb2.RebalanceResponse()
 
-    async def FinalizeUpgrade(self, *_: Any) -> Any:
-        """Respond after a poll."""
-        await self._poll()
+    async def FinalizeUpgrade(self, _: Any, context: Any) -> Any:
+        """Record the timeout."""
+        self.timeouts_s.append(context.time_remaining())
         return admin_pb2.FinalizeUpgradeResponse()
 
-    async def StartJob(self, *_: Any) -> Any:
-        """Respond after a poll."""
-        await self._poll()
+    async def StartJob(self, _: Any, context: Any) -> Any:
+        """Record the timeout."""
+        self.timeouts_s.append(context.time_remaining())
         return job_pb2.StartJobResponse()
 
     async def GetClusterStatus(self, *_: Any) -> Any:
         """Report a level that allows splits."""
         return admin_pb2.GetClusterStatusResponse(feature_level=feature_levels.SPLITS)
 
-    async def _poll(self) -> None:
-        self.polls += 1
-        await asyncio.sleep(POLL_S)
-
 
 @pytest.mark.parametrize(
     ("method", "arguments"), [("rebalance", ()), ("finalize", ()), ("split", (1,))]
 )
-async def test_one_attempt_outlasts_the_poll(
-    monkeypatch: pytest.MonkeyPatch, method: str, arguments: tuple[int, ...]
-) -> None:
-    """The call succeeds although the poll takes longer than an attempt of other calls."""
-    monkeypatch.setattr(operator, "ATTEMPT_TIMEOUT_S", POLL_S / 2)
-    controller = SlowController()
+async def test_one_attempt_outlasts_the_poll(method: str, arguments: tuple[int, ...]) -> None:
+    """The first attempt allows for the longest wait of the controller."""
+    controller = RecordingController()
     server = grpc.aio.server()
     admin_pb2_grpc.add_AdminServiceServicer_to_server(controller, server)
     job_pb2_grpc.add_JobServiceServicer_to_server(controller, server)
@@ -67,7 +57,8 @@ async def test_one_attempt_outlasts_the_poll(
             await getattr(client, method)(*arguments)
     finally:
         await server.stop(None)
-    assert controller.polls == 1
+    [timeout_s] = controller.timeouts_s
+    assert timeout_s > OBSERVE_DEADLINE_S
 
 
 def test_the_attempt_of_a_router_outlasts_the_poll() -> None:
