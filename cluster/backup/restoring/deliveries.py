@@ -7,6 +7,7 @@ The same holds for a client that creates a mailbox, whose path may have changed 
 
 from __future__ import annotations
 
+import asyncio
 import sqlite3
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
@@ -23,12 +24,16 @@ _MESSAGE: Final = record_pb2.OBJECT_KIND_MESSAGE
 _MAILBOX: Final = record_pb2.OBJECT_KIND_MAILBOX
 # Gateways begin every message with this field.
 GATEWAY_PREFIX: Final = b"Return-Path: <"
+# The accounts of a shard share this limit. More calls would only queue at its leader, where they
+# can time out and delay new mail.
+CONCURRENT_CALLS_MAX: Final = 32
 
 
 class DeliveryIndex:
     """The request IDs that have created messages and mailboxes, in a temporary SQLite database."""
 
     def __init__(self) -> None:
+        self._call_slots = asyncio.Semaphore(CONCURRENT_CALLS_MAX)
         self._database = sqlite3.connect("")
         self._database.execute(
             "CREATE TABLE requests (account TEXT, kind INT, number INT, request BLOB, "
@@ -54,6 +59,19 @@ class DeliveryIndex:
         query = "SELECT number, request FROM requests WHERE account = ? AND kind = ?"
         return self._database.execute(query, (account_id, _MAILBOX)).fetchall()
 
+    async def is_repeated(self, client: AsyncClient, account_id: str, request_id: bytes) -> bool:
+        """Return whether the cluster has executed a request too."""
+        async with self._call_slots:
+            with suppress(errors.RequestIdTooOldError):
+                return await client.wait_committed(account_id, request_id)
+        return False
+
+    async def reserve(self, client: AsyncClient, account_id: str, request_id: bytes) -> None:
+        """Make gateways treat a later retry of a restored delivery as a duplicate."""
+        async with self._call_slots:
+            with suppress(errors.RequestIdReusedError, errors.RequestIdTooOldError):
+                await client.write_documents(account_id, [], request_id=request_id)
+
 
 def _scan_requests(view: View, modseqs: Mapping[str, int]) -> Iterator[tuple[str, int, int, bytes]]:
     start = keys.request_bucket(0)
@@ -72,16 +90,3 @@ def _scan_requests(view: View, modseqs: Mapping[str, int]) -> Iterator[tuple[str
         # The reply to an update has the mailbox too, but at a later MODSEQ.
         if reply.state.modseq == reply.mailbox.created_modseq > modseqs[account_id]:
             yield account_id, _MAILBOX, reply.mailbox.mailbox, request_id
-
-
-async def is_repeated(client: AsyncClient, account_id: str, request_id: bytes) -> bool:
-    """Return whether the cluster has executed a request too."""
-    with suppress(errors.RequestIdTooOldError):
-        return await client.wait_committed(account_id, request_id)
-    return False
-
-
-async def reserve_request_id(client: AsyncClient, account_id: str, request_id: bytes) -> None:
-    """Make gateways treat a later retry of a restored delivery as a duplicate."""
-    with suppress(errors.RequestIdReusedError, errors.RequestIdTooOldError):
-        await client.write_documents(account_id, [], request_id=request_id)

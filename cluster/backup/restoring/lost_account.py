@@ -56,7 +56,7 @@ from mailraft.wire.data_kinds import Operation
 
 # An account is compared again this often if another restore writes to it at the same time.
 ATTEMPTS_MAX: Final = 10
-# Each request ID takes a round trip through the log, so this many are handled at once.
+# Each request ID takes a round trip through the log, so an account handles this many at once.
 CONCURRENT_CALLS: Final = 16
 # An account takes several round trips through the log, however little it has lost.
 CONCURRENT_ACCOUNTS: Final = 32
@@ -298,39 +298,42 @@ class LostAccountRestore:
             return None
         return await compare_snapshot(target, self.snapshot, self.old, live, ledger, operation)
 
-    def _find_request_id(self, name: str, number: int) -> bytes:
+    def _get_requests(self, name: str) -> deliveries.DeliveryIndex | None:
         # A request ID belongs to the name under which it was used.
-        if self.requests is None or name != self.old.account_id:
-            return b""
-        return self.requests.find_request_id(name, number)
+        return self.requests if name == self.old.account_id else None
 
     async def _omit_repeated(
         self, client: AsyncClient, name: str, comparison: LostMailComparison
     ) -> None:
+        requests = self._get_requests(name)
+        if requests is None:
+            return
+
         async def check(number: int) -> None:
-            request_id = self._find_request_id(name, number)
-            if request_id and await deliveries.is_repeated(client, name, request_id):
+            request_id = requests.find_request_id(name, number)
+            if request_id and await requests.is_repeated(client, name, request_id):
                 comparison.missing.remove(number)
 
         numbers = sorted(comparison.missing)
         await run_concurrently((partial(check, each) for each in numbers), CONCURRENT_CALLS)
-        if self.requests is None or name != self.old.account_id:
-            return
         # The mailbox of the retry may have been renamed or deleted since.
-        for number, request_id in self.requests.list_mailbox_requests(name):
-            if await deliveries.is_repeated(client, name, request_id):
+        for number, request_id in requests.list_mailbox_requests(name):
+            if await requests.is_repeated(client, name, request_id):
                 comparison.repeated_mailboxes.add(tokens.format_mailbox_id(number))
 
     async def _reserve_request_ids(
         self, client: AsyncClient, name: str, comparison: LostMailComparison, source: LostMailSource
     ) -> None:
+        requests = self._get_requests(name)
+        if requests is None:
+            return
         # A retry is the only chance for a message whose body is damaged.
-        unfinished = {self._find_request_id(name, each) for each in source.damaged}
+        unfinished = {requests.find_request_id(name, each) for each in source.damaged}
 
         async def reserve(number: int) -> None:
-            request_id = self._find_request_id(name, number)
+            request_id = requests.find_request_id(name, number)
             if request_id and request_id not in unfinished and self._is_from_gateway(number):
-                await deliveries.reserve_request_id(client, name, request_id)
+                await requests.reserve(client, name, request_id)
 
         calls = (partial(reserve, each) for each in comparison.lost)
         await run_concurrently(calls, CONCURRENT_CALLS)

@@ -7,11 +7,11 @@ from functools import partial
 import pytest
 
 from mailraft.accounts.queue.entries import EntryRef, build_entry
-from mailraft.client import PutDocument
+from mailraft.client import AsyncClient, PutDocument
 from mailraft.client.ids import request_ids
 from mailraft.cluster.backup.create import create
 from mailraft.cluster.backup.format.store import DirectoryStore
-from mailraft.cluster.backup.restoring import ledger, lost_account
+from mailraft.cluster.backup.restoring import deliveries, ledger, lost_account
 from mailraft.cluster.backup.restoring.from_copies import restore_from_copy
 from mailraft.cluster.backup.restoring.recovery import restore_lost_mail
 from mailraft.cluster.backup.restoring.restore import restore_account
@@ -197,6 +197,43 @@ async def test_only_the_request_id_of_a_gateway_is_reserved(site, source):
     assert count_appended(await restore()) == {"alice": 2}
     reserved = [await site.client.wait_committed("alice", e) for e in (by_gateway, by_application)]
     assert reserved == [True, False]
+
+
+@each_source
+@pytest.mark.parametrize("method", ["wait_committed", "write_documents"])
+async def test_the_accounts_share_one_limit_of_calls_for_request_ids(
+    site, source, method, monkeypatch
+):
+    """Otherwise a restore of many accounts fills the queue of a slow leader, and times out."""
+    names = [f"user{number}" for number in range(4)]
+    original = getattr(AsyncClient, method)
+    running = set()
+    counts = []
+
+    async def count_running(client, name, argument, **options):
+        request_id = options.get("request_id") if argument == [] else argument
+        if not isinstance(request_id, bytes):
+            return await original(client, name, argument, **options)
+        running.add(request_id)
+        counts.append(len(running))
+        try:
+            return await original(client, name, argument, **options)
+        finally:
+            running.remove(request_id)
+
+    for name in names:
+        await site.client.create_account(name)
+    await site.cut()
+    for name in names:
+        for number in range(5):
+            raw = deliveries.GATEWAY_PREFIX + b">\r\n" + build_message(str(number))
+            await site.client.deliver(raw, to=[name])
+    restore = await recover(site, source)
+    monkeypatch.setattr(deliveries, "CONCURRENT_CALLS_MAX", 3)
+    monkeypatch.setattr(AsyncClient, method, count_running)
+    assert count_appended(await restore()) == dict.fromkeys(names, 5)
+    assert len(counts) >= 20
+    assert max(counts) == 3
 
 
 async def test_a_deleted_account_returns_only_if_it_is_named_alone(site):
