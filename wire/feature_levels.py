@@ -64,7 +64,7 @@ VERSIONS = MappingProxyType(
     }
 )
 LEVEL = max(VERSIONS)  # This is the highest level that this version supports.
-RELEASED_LEVEL = 8  # This is the level of the newest release in CHANGELOG.md.
+RELEASED_LEVEL = 10  # This is the level of the newest release in CHANGELOG.md.
 # An early development version enabled this level in its clusters, so nothing may be added to it.
 EMPTY_LEVEL = 9
 CLOSED_LEVEL = max(RELEASED_LEVEL, EMPTY_LEVEL)  # New formats need a higher level than this one.
