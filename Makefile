@@ -81,7 +81,7 @@ reject_unused = $(if $($(1)),$(if $(filter $(SUITE),$(SUITES_WITH_$(1))),,\
 	$(error "$(SUITE)" does not take $(1); these suites do: $(SUITES_WITH_$(1)))))
 
 .PHONY: test
-test: $(VENV) ## run the quick tests of every package (two minutes on two cores; needs no root), or SUITE=name
+test: $(VENV) ## run the quick tests of every package (two to six minutes on two cores; needs no root), or SUITE=name
 	$(if $(PATHS),$(error `make test` does not take PATHS; run $(BIN)/pytest $(PATHS)))
 ifeq ($(SUITE),)
 	@$(PYTEST) $(QUICK_TESTS) $(IN_PARALLEL)
