@@ -16,6 +16,7 @@ RESULTS = ROOT / "bench" / "results"
 # `make figures` collects the results in the directory that this environment variable names.
 DIRECTORY_VARIABLE = "BENCH_RESULTS_DIR"
 GIT_DEADLINE_S = 10.0
+CPUINFO = Path("/proc/cpuinfo")
 
 
 def write(name: str, lines: Iterable[str]) -> None:
@@ -42,7 +43,7 @@ def format_provenance(command: str) -> str:
 
 
 def describe_machine() -> str:
-    return f"{os.cpu_count()} cores ({_processor()}), Python {platform.python_version()}"
+    return f"{os.cpu_count()} cores ({_describe_processor()}), Python {platform.python_version()}"
 
 
 def table(headings: Sequence[str], rows: Iterable[Sequence[str]]) -> list[str]:
@@ -77,7 +78,12 @@ def run_git(*arguments: str) -> str:
     return process.stdout.strip()
 
 
-def _processor() -> str:
-    """Return the CPU model name from /proc/cpuinfo."""
-    found = re.search(r"model name\s*: (.+)", Path("/proc/cpuinfo").read_text("utf-8"))
-    return found[1] if found else platform.machine()
+def _describe_processor() -> str:
+    """Return the name of the processor, with its family and model where Linux reports them."""
+    text = CPUINFO.read_text("utf-8")
+    fields = dict(re.findall(r"(?m)^(.+?)\t*: (.+)$", text))
+    name = fields.get("model name", platform.machine())
+    if not {"cpu family", "model"} <= fields.keys():
+        return name
+    # A hypervisor gives the same name to generations whose speed differs by a factor of two.
+    return f"{name}, family {fields['cpu family']}, model {fields['model']}"

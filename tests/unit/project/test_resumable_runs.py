@@ -113,6 +113,18 @@ def test_other_conditions_are_refused(tree, monkeypatch, capsys, cause):
     assert command.main(["--restart"]) == (2 if cause == "modified" else 0)
 
 
+def test_processors_with_the_same_name_are_different_machines(tree, monkeypatch, capsys):
+    """A hypervisor names several generations alike, so the family and the model count too."""
+    cpuinfo = tree / "build/cpuinfo"
+    monkeypatch.setattr(figures, "CPUINFO", cpuinfo)
+    template = "cpu family\t: {}\nmodel\t\t: 1\nmodel name\t: AMD EPYC\n"
+    cpuinfo.write_text(template.format(23))
+    assert command.main(["--only", "sieve"]) == 0
+    cpuinfo.write_text(template.format(26))
+    assert command.main([]) == 2
+    assert "(AMD EPYC, family 26, model 1)" in capsys.readouterr().err
+
+
 def test_only_other_conditions_make_results_incomparable(tree):
     """The page warns after a change to the product, but not after one to the documentation."""
     for name, changed in (("sieve", "README.md"), ("imap", "setup.py")):
