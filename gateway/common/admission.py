@@ -93,10 +93,13 @@ class CommandSeat:
     def __exit__(self, error_type: object, *_: object) -> None:
         self.release(succeeded=error_type is None)
 
-    async def take(self, account: str, kind: str) -> None:
-        """Wait until a command may start. Raises AdmissionRefusedError if that would take long."""
+    async def take(self, account: str, kind: str, size_bytes: int = 0) -> None:
+        """Wait until a command may start. Raises AdmissionRefusedError if that would take long.
+
+        `size_bytes` is the size of the content that the command has brought.
+        """
         try:
-            await self._acquire(account, kind, self._budget_s)
+            await self._acquire(account, kind, self._budget_s, size_bytes)
         except errors.OverloadedError as error:
             delay_ms = error.retry_after_ms
             raise AdmissionRefusedError(error.message, retry_after_ms=delay_ms) from None
@@ -123,9 +126,11 @@ class CommandSeat:
         self._command = None
         self._vacate(succeeded=succeeded)
 
-    async def _acquire(self, account: str, kind: str, budget_s: float) -> None:
+    async def _acquire(self, account: str, kind: str, budget_s: float, size_bytes: int = 0) -> None:
         assert self._seat is None, "a command must not take a second seat"
-        self._seat = await self._admission.queue.acquire(self._protocol, account, kind, budget_s)
+        self._seat = await self._admission.queue.acquire(
+            self._protocol, account, kind, budget_s, size_bytes=size_bytes
+        )
         self._command = (account, kind)
         current_account.set(account)
         self._start_s = time.monotonic()

@@ -423,7 +423,7 @@ class ImapConnection(MailboxSession):
             await self._seat.wait(self.account, type(command).__name__)
             return
         try:
-            await self._seat.take(self.account, type(command).__name__)
+            await self._seat.take(self.account, type(command).__name__, len(self.spool))
             if isinstance(command, _BULK_COMMANDS):
                 reservations.enter_context(_COMMAND_MEMORY.hold(self.account, _COMMAND_BYTES))
         except errors.OverloadedError:

@@ -65,10 +65,10 @@ class JmapApi:
 
         return ConnectionLimit(maximum, f"concurrent {noun} of this user", refuse)
 
-    async def take_seat(self, user: JmapUser, kind: str) -> CommandSeat:
+    async def take_seat(self, user: JmapUser, kind: str, size_bytes: int = 0) -> CommandSeat:
         """Wait for the user's turn. Raises AdmissionRefusedError."""
         seat = self._admission.create_seat(PROTOCOL)
-        await seat.take(user.own.name, kind)
+        await seat.take(user.own.name, kind, size_bytes)
         return seat
 
     def get_message_buffers(self, user: JmapUser) -> AccountBuffers:
@@ -91,7 +91,7 @@ class JmapApi:
     ) -> bytes:
         """Run a request, and return its response unless that is so large that it is in `output`."""
         size_bytes = _REQUEST_BASE_BYTES + JSON_MEMORY_FACTOR * len(body)
-        with await self.take_seat(user, "api"):
+        with await self.take_seat(user, "api", len(body)):
             async with self._request_buffers.reserve(user.own.name, size_bytes) as reservation:
                 response = await self._dispatch(user, body.read(0, len(body)), parse, reservation)
                 # The result of a write must not be lost because the spools are full.

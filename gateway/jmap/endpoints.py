@@ -110,7 +110,7 @@ class JmapEndpoints:
         with self._uploads.acquire(user.own.name), self._spools.open(user.own.name) as spool:
             await exchange.receive(spool, limits.UPLOAD_MAX_BYTES, too_large)
             size_bytes = len(spool)
-            with await self._api.take_seat(user, "upload"):
+            with await self._api.take_seat(user, "upload", size_bytes):
                 async with self._spools.slots.hold_client_upload(user.own.name):
                     with SpooledMessage([spool.get_extent_from(0)]).open() as file:
                         blob_id = await store_blob(account, file)

@@ -366,11 +366,11 @@ class _LmtpSession:
         except AdmissionRefusedError:
             return ResolvedRecipient(path, {}, refusal=_BUSY)
 
-    async def _take_seat(self, account_id: str, kind: str) -> None:
+    async def _take_seat(self, account_id: str, kind: str, size_bytes: int = 0) -> None:
         # A transaction in the queue makes no call, so it is no reason for others to wait in groups.
         self._lmtp.busy_sessions.discard(self)
         try:
-            await self._seat.take(account_id, kind)
+            await self._seat.take(account_id, kind, size_bytes)
         finally:
             self._lmtp.busy_sessions.add(self)
 
@@ -410,11 +410,10 @@ class _LmtpSession:
     async def _finish(self, transaction: _MailTransaction) -> None:
         with self._seat:
             if not transaction.rejection:
-                is_large = len(transaction.spool) > limits.UPLOAD_ABOVE_BYTES
+                size_bytes = len(transaction.spool)
+                kind = "large DATA" if size_bytes > limits.UPLOAD_ABOVE_BYTES else "DATA"
                 try:
-                    await self._take_seat(
-                        transaction.account_id, "large DATA" if is_large else "DATA"
-                    )
+                    await self._take_seat(transaction.account_id, kind, size_bytes)
                 except AdmissionRefusedError:
                     transaction.reject(_BUSY)
             replies = await self._lmtp.deliver(transaction)

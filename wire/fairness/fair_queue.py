@@ -8,6 +8,7 @@ caller. Two limits apply, and both adapt to the server (seat_limit.py):
 - While a quiet caller is present, each caller has only the seats that cause almost no queueing. The
   same holds for an account that dominates its caller's load while a quiet account is present.
   A large request needs several of those seats, because each copy of it occupies the event loop.
+  The further seats count only against other large requests, so no small one waits for a large one.
 
 A call is refused only because of its own caller's queue. Only the thread of the event loop may use
 a queue. See docs/design/requests.md.
@@ -103,10 +104,14 @@ class _Flow:
         self.held_seats = 0
         self.limit: SeatLimit | None = None  # It exists while a quiet flow needs protection.
 
-    def has_capacity(self, now_s: float, extra_seats: int = 0) -> bool:
+    def count_used_seats(self, width: int) -> int:
+        """Return the seats that are unavailable to a call which needs `width` of them."""
+        return self.running if width == 1 else self.held_seats
+
+    def has_capacity(self, width: int, now_s: float, extra_seats: int = 0) -> bool:
         if self.limit is None:
             self.limit = SeatLimit(BUSY_SEATS_MIN, now_s)
-        return self.limit.has_capacity(self.held_seats - extra_seats, now_s)
+        return self.limit.has_capacity(self.count_used_seats(width) - extra_seats, now_s)
 
 
 class _Rivals:
@@ -370,10 +375,17 @@ class FairQueue:
         return seat
 
     async def acquire(
-        self, caller: str, account: str, kind: str, budget_s: float, resource: Hashable = None
+        self,
+        caller: str,
+        account: str,
+        kind: str,
+        budget_s: float,
+        resource: Hashable = None,
+        *,
+        size_bytes: int = 0,
     ) -> Seat:
         """Wait for a seat, which the caller must release. See `admit`."""
-        seat = self.admit(caller, account, kind, budget_s, resource)
+        seat = self.admit(caller, account, kind, budget_s, resource, size_bytes=size_bytes)
         await seat.wait()
         return seat
 
@@ -444,20 +456,24 @@ class FairQueue:
         return (
             (backlog is None or seat.account not in backlog.by_account)
             and seat.bulkhead.limit.has_capacity(seat.bulkhead.running, now_s)
-            and self._has_caller_capacity(seat.caller, now_s, extra_seats)
-            and self._has_account_capacity(seat.caller, seat.account, now_s)
+            and self._has_caller_capacity(seat.caller, seat.width, now_s, extra_seats)
+            and self._has_account_capacity(seat, now_s)
         )
 
-    def _has_caller_capacity(self, caller: _Caller, now_s: float, extra_seats: int = 0) -> bool:
+    def _has_caller_capacity(
+        self, caller: _Caller, width: int, now_s: float, extra_seats: int = 0
+    ) -> bool:
         if now_s < self._rivals.protect_until_s and not caller.is_relay:
-            return caller.has_capacity(now_s, extra_seats)
+            return caller.has_capacity(width, now_s, extra_seats)
         caller.limit = None
         return True
 
-    def _has_account_capacity(self, caller: _Caller, account: _Flow, now_s: float) -> bool:
+    def _has_account_capacity(self, seat: Seat, now_s: float) -> bool:
+        caller = seat.caller
+        account = seat.account
         is_protecting = now_s < caller.rivals.protect_until_s
         if is_protecting and account.name and caller.is_dominated_by(account):
-            return account.has_capacity(now_s)
+            return account.has_capacity(seat.width, now_s)
         account.limit = None
         return True
 
@@ -471,7 +487,7 @@ class FairQueue:
         seat.bulkhead.running += 1
         for each in (seat.caller, seat.account):
             if each.limit is not None:
-                each.limit.record_start(each.held_seats, now_s)
+                each.limit.record_start(each.count_used_seats(seat.width), now_s)
             each.running += 1
             each.held_seats += seat.width
 
@@ -559,17 +575,20 @@ class FairQueue:
     def _take_turn(self, now_s: float) -> Seat | None:
         """Return the next call that has a seat, and end the turn of its caller and account."""
         for caller in self._turns:
-            if not self._has_caller_capacity(caller, now_s):
+            if not self._has_caller_capacity(caller, 1, now_s):
                 continue
             for bulkhead, backlog in caller.turns.items():
                 if not bulkhead.limit.has_capacity(bulkhead.running, now_s):
                     continue
                 for account, waiting in backlog.by_account.items():
-                    if self._has_account_capacity(caller, account, now_s):
+                    seat = next(iter(waiting))
+                    if not self._has_caller_capacity(caller, seat.width, now_s):
+                        continue
+                    if self._has_account_capacity(seat, now_s):
                         self._turns.move_to_end(caller)
                         caller.turns.move_to_end(bulkhead)
                         backlog.by_account.move_to_end(account)
-                        return next(iter(waiting))
+                        return seat
         return None
 
     # ---- leaving ---------------------------------------------------------------------------------

@@ -44,10 +44,14 @@ class ScriptedQueue:
     def __init__(self) -> None:
         self.refused: set[str] = set()
         self.requests: list[tuple[str, str, str]] = []
+        self.sizes: dict[str, int] = {}
         self.held: list[RecordedSeat] = []
 
-    async def acquire(self, caller: str, account: str, kind: str, budget_s: float) -> RecordedSeat:
+    async def acquire(
+        self, caller: str, account: str, kind: str, budget_s: float, *, size_bytes: int
+    ) -> RecordedSeat:
         self.requests.append((caller, account, kind))
+        self.sizes[kind] = size_bytes
         if kind in self.refused and budget_s < math.inf:
             raise errors.OverloadedError(retry_after_ms=100)
         return RecordedSeat(self.held)
@@ -99,6 +103,7 @@ async def test_lmtp_defers_a_recipient_or_a_message(ports, queue) -> None:
             assert not queue.held
             assert (await send(TEXT + b".")).startswith(expected)
     assert set(queue.requests) == {("lmtp", "alice", "RCPT"), ("lmtp", "alice", "DATA")}
+    assert queue.sizes == {"RCPT": 0, "DATA": len(TEXT)}
 
 
 async def test_a_refused_imap_command_has_the_effects_of_a_failure(ports, queue) -> None:
@@ -138,6 +143,8 @@ async def test_imap_has_no_seat_while_it_waits_for_input(ports, queue, store) ->
         assert "3 EXISTS" in await imap.read_line()
         assert not queue.held
     assert ("imap", "alice", "updates") in queue.requests
+    assert queue.sizes["AppendCommand"] == len(TEXT)
+    assert queue.sizes["IdleCommand"] == 0
 
 
 @pytest.mark.slow
@@ -216,6 +223,8 @@ async def test_jmap_responds_with_503(tmp_path, queue) -> None:
             async with user.open(method, path, **options) as response:
                 assert response.status == 503
                 assert int(response.headers["Retry-After"]) > 0
+        assert queue.sizes["upload"] == len(TEXT)
+        assert queue.sizes["api"] == len('{"using": [], "methodCalls": []}')
         queue.refused = set()
         assert await user.download(blob_id) == (200, TEXT)
         async with user.open("GET", "/jmap/events?types=*&closeafter=no&ping=0") as response:
@@ -245,6 +254,24 @@ async def test_a_long_response_queues_again(clock, queue) -> None:
             clock.advance(0.6 * admission.SLICE_S)
             await seat.checkpoint()
             assert len(queue.requests) == expected
+
+
+@in_virtual_time
+async def test_large_deliveries_take_turns_beside_a_quiet_protocol() -> None:
+    """Two of them are enough to make an IMAP user quiet, and a third one then waits."""
+    shared = admission.GatewayAdmission()
+    seats = [shared.create_seat("lmtp") for _ in range(3)]
+    for seat in seats[:2]:
+        await seat.take("alice", "large DATA", len(LARGE))
+    with shared.create_seat("imap") as seat:
+        await seat.take("bob", "FetchCommand")
+    third = asyncio.create_task(seats[2].take("alice", "large DATA", len(LARGE)))
+    await asyncio.sleep(0)
+    assert shared.queue.count_calls()["lmtp", "alice"] == (2, 1)
+    for seat in seats[:2]:
+        seat.release()
+    await third
+    seats[2].release()
 
 
 def test_the_same_user_of_two_tenants_has_two_queues() -> None:

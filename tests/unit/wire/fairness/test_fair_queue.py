@@ -270,6 +270,46 @@ def test_two_large_requests_make_a_caller_busy(count, is_quiet):
     assert run_in_virtual_time(run()) == is_quiet
 
 
+@pytest.mark.parametrize("account", ["busy", "other"])
+def test_small_requests_do_not_wait_for_a_large_one(account):
+    """It counts as one call against them, whether they start at once or from the queue."""
+
+    async def run():
+        queue = FairQueue(now=asyncio.get_running_loop().time)
+        large = [queue.admit("busy", "busy", "call", 20, size_bytes=10_000_000) for _ in range(2)]
+        queue.admit("quiet", "quiet", "call", 20).release()
+        large[0].release()
+        small = [queue.admit("busy", account, "call", 20) for _ in range(7)]
+        waiting = queue.admit("busy", "third", "call", 20, size_bytes=10_000_000)
+        counts = []
+        for ending in small[:3]:
+            counts.append(sum(each.started_s is not None for each in small))
+            ending.release()
+        assert waiting.started_s is None
+        large[1].release()
+        assert waiting.started_s is not None
+        return counts
+
+    assert run_in_virtual_time(run()) == [5, 6, 7]
+
+
+def test_small_requests_do_not_delay_the_probe_of_a_large_one():
+    """A large request may be stuck, so the next one starts after the shortest time of a probe."""
+
+    async def run():
+        queue = FairQueue(now=asyncio.get_running_loop().time)
+        large = [queue.admit("busy", "busy", "call", 20, size_bytes=10_000_000) for _ in range(2)]
+        queue.admit("quiet", "quiet", "call", 20).release()
+        large[0].release()
+        waiting = queue.admit("busy", "third", "call", 20, size_bytes=10_000_000)
+        for _ in range(3):
+            queue.admit("busy", "other", "call", 20)
+        await pass_virtual_time(2.5 * seat_limit.PROBE_MIN_S)
+        return waiting.started_s is not None
+
+    assert run_in_virtual_time(run())
+
+
 def test_a_quiet_caller_does_not_leave_distant_replicas_idle():
     """Calls that are on their way delay nobody, so the busy caller gets seats for them."""
 
