@@ -30,6 +30,17 @@ from mailraft.passwords import hashes as passwords
 
 pytestmark = pytest.mark.timeout(1800)
 MESSAGE_COUNT, CHANGE_COUNT, CLIENT_PAIRS = 30, 10_000, 25
+# imaplib2 reads and writes one TLS connection from two threads. On a busy machine, it can hang if a
+# session ticket of TLS 1.3 arrives while it sends its first command, whichever server it talks to.
+OFFLINEIMAP_OPENSSL_CONFIG = """\
+openssl_conf = library
+[library]
+ssl_conf = contexts
+[contexts]
+system_default = protocols
+[protocols]
+MaxProtocol = TLSv1.2
+"""
 
 
 def make_message(number: int) -> bytes:
@@ -73,8 +84,13 @@ def run(home: Path, program: str, *arguments: str | Path) -> bytes:
     output.
     """
     command = [require_program(program), *arguments]
+    environment = {"HOME": str(home)}
+    if program == "offlineimap":
+        openssl_config = home / "openssl.cnf"
+        openssl_config.write_text(OFFLINEIMAP_OPENSSL_CONFIG)
+        environment["OPENSSL_CONF"] = str(openssl_config)
     process = subprocess.run(
-        command, env={"HOME": str(home)}, capture_output=True, timeout=120, check=False
+        command, env=environment, capture_output=True, timeout=120, check=False
     )
     assert process.returncode == 0, process.stderr
     return process.stdout
