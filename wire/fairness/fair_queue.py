@@ -8,7 +8,7 @@ caller. Two limits apply, and both adapt to the server (seat_limit.py):
 - While a quiet caller is present, each caller has only the seats that cause almost no queueing. The
   same holds for an account that dominates its caller's load while a quiet account is present.
   A large request needs several of those seats, because each copy of it occupies the event loop.
-  The further seats count only against other large requests, so no small one waits for a large one.
+  The further seats count only against other large requests. An account's calls keep their order.
 
 A call is refused only because of its own caller's queue. Only the thread of the event loop may use
 a queue. See docs/design/requests.md.
