@@ -67,6 +67,11 @@ class RecordedResult:
         return "\n".join(figures.table(columns, rows))
 
     @property
+    def version_and_machine(self) -> str:
+        """The origin without its commit, which changes whenever a partial set is committed."""
+        return re.sub(r" \([^)]+\)", "", self.origin, count=1)
+
+    @property
     def remark(self) -> str:
         """A sentence on unusual conditions that was added by hand, which a new run removes."""
         return self.find_optional(r"(?m)^Remark: (.+)$")

@@ -137,6 +137,14 @@ def test_only_other_conditions_make_results_incomparable(tree):
     assert sieve.conditions == imap.conditions != cold.conditions
 
 
+def test_the_pages_name_a_version_and_a_machine_without_the_commit(tree):
+    """Otherwise, a set that is committed in parts would list the same machine for each result."""
+    machine = "2 cores (AMD EPYC, family 26, model 2), Python 3.14.8"
+    provenance = f"`make bench NAME=imap`, 2027-01-10, mailraft 1.1.0 (e35b162b9), {machine}.\n"
+    (figures.RESULTS / "imap.md").write_text(provenance)
+    assert pages.RecordedResult("imap").version_and_machine == f"1.1.0, {machine}"
+
+
 def test_only_valid_results_are_published(tree):
     """Neither a quick run nor a run during an edit counts, even for a partial publication."""
     assert command.main(["--quick", "--partial"]) == 0
