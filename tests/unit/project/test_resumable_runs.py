@@ -141,7 +141,7 @@ def test_the_pages_name_a_version_and_a_machine_without_the_commit(tree):
     """Otherwise, a set that is committed in parts would list the same machine for each result."""
     machine = "2 cores (AMD EPYC, family 26, model 2), Python 3.14.8"
     provenance = f"`make bench NAME=imap`, 2027-01-10, mailraft 1.1.0 (e35b162b9), {machine}.\n"
-    (figures.RESULTS / "imap.md").write_text(provenance)
+    (tree / "bench/results/imap.md").write_text(provenance)
     assert pages.RecordedResult("imap").version_and_machine == f"1.1.0, {machine}"
 
 
