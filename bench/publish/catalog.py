@@ -35,8 +35,8 @@ PUBLISHED = {
     "compare": PublishedBenchmark("compare --rows rotation --rounds 4 --slice 0.5", 9, _STORES),
     "growth": PublishedBenchmark("growth --megabytes 2560", 18, disk_gib=15),
     "sustained": PublishedBenchmark("sustained", 18, ("etcd", "xapian", "corpus"), disk_gib=10),
-    # The time limit keeps the load and its final check below 150 minutes on slow cores too.
+    # On slow cores, the time limit ends the load before its number of requests.
     "load": PublishedBenchmark(
-        "load --requests 3000000 --users 256 --seconds 6600", 145, disk_gib=40
+        "load --requests 3000000 --users 256 --seconds 6600", 115, disk_gib=40
     ),
 }
